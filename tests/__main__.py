@@ -1,7 +1,5 @@
 """Run one tier of the tests, by default that of `make test`. A test that fails is never rerun."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """Setup for every test: the event loop, the random seed, the usual servers, and the check for leaked tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import gc

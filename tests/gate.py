@@ -4,8 +4,6 @@ The gate has the tests that are marked `gate`, all of `ALWAYS`, and one case per
 `architecture/promises.toml` names. It has nothing that `make test` runs.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Sequence

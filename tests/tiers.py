@@ -1,7 +1,5 @@
 """A pytest plugin that assigns tests to their tiers, and groups skipped tests by reason."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

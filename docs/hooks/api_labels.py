@@ -1,7 +1,5 @@
 """A griffe extension that labels each entry of the API reference as core or advanced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import griffe

@@ -3,8 +3,6 @@
 In a checkout, [`SavedValue.save`](../../dbgrains/state/saved_value.py) leads to the file with the docstring.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

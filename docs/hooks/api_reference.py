@@ -1,7 +1,5 @@
 """Generate the pages under reference/api/ from docs/api.yml. mkdocstrings fills in signatures and docstrings."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 `make site` runs this file to fetch the script with npm. Without the script, diagrams are shown as source code.
 """
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Keep the addresses of moved pages working, with a page that forwards the browser."""
 
-from __future__ import annotations
-
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.utils import get_relative_url

@@ -1,7 +1,5 @@
 """Publish README.md, the other top-level pages, examples/ and deploy/, and adapt links to their paths on the site."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

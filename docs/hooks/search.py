@@ -1,7 +1,5 @@
 """Rank the search results by their section of the manual, so that a guide comes before the reference and the design."""
 
-from __future__ import annotations
-
 from mkdocs.structure.pages import Page
 
 RANKS: dict[tuple[str, ...], dict[str, object]] = {

@@ -10,8 +10,6 @@ restarted. Browsers show each change immediately. Changes are published through 
 the seat. Set DBGRAINS_POSTGRES to store the data in PostgreSQL, with or without Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

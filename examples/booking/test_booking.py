@@ -1,7 +1,5 @@
 """The booking service: holds, payments, expiry and member failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -9,8 +9,6 @@ A page knows the position of the last message that it has. So one that was away 
 knows who is in it, because it watches the connections: also when a web process is killed, its people leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

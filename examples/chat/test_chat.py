@@ -1,7 +1,5 @@
 """The chat, as its browsers see it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

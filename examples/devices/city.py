@@ -1,7 +1,5 @@
 """The map: a square city that is divided into tiles, with one topic per tile. Coordinates are in kilometers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

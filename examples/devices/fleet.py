@@ -3,8 +3,6 @@
 Start reading at `Vehicle.report`. README.md has the commands.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Serve the live map, and simulate a fleet."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import AsyncIterator, Mapping

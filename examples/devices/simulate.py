@@ -1,7 +1,5 @@
 """Simulated vehicles. They stand in for the code that receives real reports, such as an MQTT consumer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The fleet, as its viewers see it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

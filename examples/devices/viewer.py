@@ -1,7 +1,5 @@
 """A live view of one area of the city. Start reading at `watch`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator

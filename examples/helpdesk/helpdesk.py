@@ -6,8 +6,6 @@
 The list reads the stored tickets in one batch, and activates none of them.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import date
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """The helpdesk, as its HTTP clients see it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import helpdesk

@@ -5,8 +5,6 @@ dbgrains run orders:new_cluster                                        # one pro
 DBGRAINS_REDIS=redis://localhost:6379 dbgrains run orders:new_cluster  # as many as you like
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

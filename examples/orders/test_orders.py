@@ -1,7 +1,5 @@
 """The order service, and its gRPC client in Go."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -11,8 +11,6 @@ instead: a retry with the same order gets the same seat, also after a crash. Her
 Otherwise, remove its old entries with a reminder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 from uuid import UUID

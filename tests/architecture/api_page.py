@@ -1,7 +1,5 @@
 """Generate docs/reference/api/essentials.md, which explains the API's labels, from docs/api.yml."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """Generate docs/reference/cli.md from the parser of the `dbgrains` command, and from the examples below."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """The logs and the PostgreSQL server of the pages' examples."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

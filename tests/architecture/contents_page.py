@@ -1,7 +1,5 @@
 """Generate docs/contents.md from the menu in mkdocs.yml, so that a checkout lists every page too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generate docs/reference/errors.md from the docstrings in `dbgrains.errors`, and from the remedies below."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

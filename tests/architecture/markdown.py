@@ -1,7 +1,5 @@
 """Markdown for the generated pages, which must read well as plain text too."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

@@ -1,7 +1,5 @@
 """Generates docs/reference/metrics.md from the catalog in `dbgrains/telemetry/metrics.py`."""
 
-from __future__ import annotations
-
 from dbgrains.telemetry.metrics import METRICS, Type
 from tests.architecture.source import ROOT
 

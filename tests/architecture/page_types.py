@@ -3,8 +3,6 @@
 Usage: python -m tests.architecture.page_types [PAGE...]. The default is README.md and the whole manual.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

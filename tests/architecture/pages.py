@@ -11,8 +11,6 @@ A block fenced as ```protobuf title="NAME.proto" is compiled first, so that the 
 modules. After ```python title="NAME.py", they can import from NAME.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

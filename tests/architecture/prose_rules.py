@@ -1,7 +1,5 @@
 """Each docstring can be read alone. `make lint` runs this file; its name keeps it out of `make test`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

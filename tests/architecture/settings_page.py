@@ -6,8 +6,6 @@ A field of a settings class is described by the docstring below it. A parameter 
 with its name, such as "* `max_active` limits ...", in the docstring of its function or class.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

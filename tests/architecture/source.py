@@ -1,7 +1,5 @@
 """The package's own source, read as text and as syntax trees; nothing is imported."""
 
-from __future__ import annotations
-
 import ast
 import gc
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Statements that the guides to jobs, reminders and workflows make, beyond the printed output of their examples."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Why "Commands to a connection" holds sockets in clients. tests/multiprocess/asgi has the crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Every module and exported name has a docstring, and the files that they mention exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 

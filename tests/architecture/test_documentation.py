@@ -1,7 +1,5 @@
 """The documentation's examples run, its links resolve, and its reference pages match the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

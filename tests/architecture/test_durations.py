@@ -1,7 +1,5 @@
 """Every public duration is annotated as seconds or a timedelta. The type checkers then require its conversion."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re

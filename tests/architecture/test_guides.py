@@ -1,7 +1,5 @@
 """Statements that the guides make about their examples, beyond the printed output."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Coding conventions that a reviewer would otherwise have to check."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

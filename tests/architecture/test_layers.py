@@ -1,7 +1,5 @@
 """Imports go down only, by the contracts in pyproject.toml, and their cycles stay small."""
 
-from __future__ import annotations
-
 import grimp
 import pytest
 from importlinter.cli import EXIT_STATUS_SUCCESS, lint_imports

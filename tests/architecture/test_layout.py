@@ -1,7 +1,5 @@
 """Tests are where CONTRIBUTING.md says that they are."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the guide "Live updates" says of its reader and its endpoint. tests/multiprocess/asgi has the crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Each guarantee in docs/explanation/guarantees.md is covered by tests, which promises.toml names."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

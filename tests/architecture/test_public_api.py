@@ -1,7 +1,5 @@
 """`__all__` alone defines the exports of a package. The exports of `dbgrains` come from its stub."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

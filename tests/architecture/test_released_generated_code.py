@@ -1,7 +1,5 @@
 """Grains that the previous release generated from a .proto still run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`python -m tests` selects the right tier, and reruns nothing."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

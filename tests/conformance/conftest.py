@@ -1,7 +1,5 @@
 """The servers and event loops that suites run on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Setup for the integration tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The databases that the tests of jobs and workflows run on."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.testing.postgres_server import binaries

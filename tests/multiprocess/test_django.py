@@ -1,7 +1,5 @@
 """The project of docs/guides/django.md, under `manage.py test`, `dbgrains run` and gunicorn."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

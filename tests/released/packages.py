@@ -3,8 +3,6 @@
 Without that history, a test that asks for a release is skipped. As a program, this module then fails.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

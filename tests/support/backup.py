@@ -1,7 +1,5 @@
 """Export and import a database without the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dbgrains import (

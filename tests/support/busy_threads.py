@@ -1,7 +1,5 @@
 """An application that keeps all of asyncio's worker threads busy."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

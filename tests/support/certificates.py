@@ -1,7 +1,5 @@
 """Certificate files for members that use TLS, and peers that abort their handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

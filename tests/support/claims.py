@@ -1,7 +1,5 @@
 """Claims records in an identity storage as a member does: with the generation from its last renewal."""
 
-from __future__ import annotations
-
 from dbgrains.lookups.db.storage import ClaimReply, IdentityStorage
 
 

@@ -4,8 +4,6 @@ moto differs from ECS: it does not paginate, accepts tags that ECS rejects, and 
 those behaviors use botocore's stubs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

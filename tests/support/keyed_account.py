@@ -1,7 +1,5 @@
 """An account whose transactions are called with idempotency keys."""
 
-from __future__ import annotations
-
 from dbgrains import (
     Grain,
     GrainError,

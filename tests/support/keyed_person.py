@@ -1,7 +1,5 @@
 """A person whose keyed calls return personal data, and who can be deleted."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import Grain, GrainError, State, StateMap, group_commit, readonly

@@ -1,7 +1,5 @@
 """Successive releases of one application on one database."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

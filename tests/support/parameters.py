@@ -1,7 +1,5 @@
 """Which values of a parametrized test run for each change; the others are `thorough`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the directory of a partition lookup."""
 
-from __future__ import annotations
-
 from dbgrains import PartitionIdentityLookup
 
 

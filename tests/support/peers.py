@@ -1,7 +1,5 @@
 """Systems with remotes, for tests: over a network in memory, or over gRPC on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """New PostgreSQL servers for fixtures. Each copies one empty data directory, because `initdb` takes a second of CPU."""
 
-from __future__ import annotations
-
 import atexit
 import subprocess
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Every method blocks: use `asyncio.to_thread` while a cluster is running.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

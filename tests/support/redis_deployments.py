@@ -10,8 +10,6 @@ They are built from `redis_server.RedisServer`, so their methods block and they 
 the executable of all servers, by default the embedded Valkey.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A real Redis primary with a replica that a test can pause."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The servers that tests run on. All but the embedded Valkey are skipped if they are not installed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fakeredis

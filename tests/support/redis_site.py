@@ -1,7 +1,5 @@
 """RedisSite: a `Site` on a real server, with RedisProvider, records in Redis, and gRPC on loopback ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, cast
 

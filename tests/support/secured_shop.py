@@ -1,7 +1,5 @@
 """A cluster on Redis with an access policy, and a certificate for each of its roles."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Helpers for tests of serialization."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import FrameType

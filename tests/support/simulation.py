@@ -1,7 +1,5 @@
 """The usual ways to start a simulated cluster, and to run a test's code in it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterable

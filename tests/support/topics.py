@@ -1,7 +1,5 @@
 """Clusters, messages and subscribers for the tests of topics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ wallets join late, in any order, and so deadlock. It is dated by a shared read o
 dated payments, so none may get that date afterwards. The simulator, real processes and `make proof` all run this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from bisect import bisect_right

@@ -3,8 +3,6 @@
 At run time, a renamed method would silently turn its feature off.
 """
 
-from __future__ import annotations
-
 from typing import assert_type
 
 from dbgrains.backends.discovery.consul import ConsulRegistry

@@ -1,7 +1,5 @@
 """Durations are seconds or timedeltas as arguments, and have one type as attributes. Checked, never run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from typing import assert_type

@@ -5,8 +5,6 @@
 Of the messages only the stubs are kept: nothing here is run, and their code belongs to one version of protobuf.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

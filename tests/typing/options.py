@@ -1,7 +1,5 @@
 """Options of kinds, timeouts and database URLs. Checked, never run."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from pydantic import PostgresDsn, RedisDsn

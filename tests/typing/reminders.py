@@ -1,7 +1,5 @@
 """Reminders and outboxes as a user writes them, for mypy and pyright. It is checked, never run."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from functools import partial
 from typing import assert_type

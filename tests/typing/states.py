@@ -1,7 +1,5 @@
 """Declared states as a user writes them, for mypy and pyright. It is checked, never run."""
 
-from __future__ import annotations
-
 import datetime
 from dataclasses import dataclass
 from typing import Any, assert_type

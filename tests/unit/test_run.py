@@ -1,7 +1,5 @@
 """What stops a member process, and with which exit code. A second signal is tested in tests/multiprocess."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The generated protobuf code is up to date, and runs on every supported protobuf version."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

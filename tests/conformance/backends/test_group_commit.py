@@ -1,7 +1,5 @@
 """Group commit on real databases: writes share a request, and each has its own outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Export and import of grains between databases."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -1,7 +1,5 @@
 """The outbox on each database, between two members whose grains are in different shards."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

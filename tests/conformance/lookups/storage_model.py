@@ -5,8 +5,6 @@ history) or, for scripts that record none, between two readings of the server's 
 and all stored data are compared.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The lookup suite: every lookup in memory, and on a real server and a fake Consul with real links as well."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

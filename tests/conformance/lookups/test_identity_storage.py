@@ -1,7 +1,5 @@
 """The identity storage suite on memory, on fakeredis, and on real servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

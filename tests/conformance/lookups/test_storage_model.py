@@ -5,8 +5,6 @@ The simulation uses this model as its database, so its results depend on this te
 `make twins` runs 20,000 operations on each server.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The conformance suite for lookups detects duplicate activations."""
 
-from __future__ import annotations
-
 import pytest
 from one_host_lookup import OneHostLookup
 

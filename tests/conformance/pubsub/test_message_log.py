@@ -1,7 +1,5 @@
 """The message log suite in memory and on real servers."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore

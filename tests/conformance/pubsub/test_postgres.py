@@ -1,7 +1,5 @@
 """The suites of subscriber stores and message logs on PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

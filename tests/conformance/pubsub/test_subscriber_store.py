@@ -1,7 +1,5 @@
 """The subscriber store suite in memory and on real servers."""
 
-from __future__ import annotations
-
 import pytest
 from redis.asyncio import Redis
 

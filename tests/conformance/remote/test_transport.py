@@ -3,8 +3,6 @@
 Programs that don't use uvloop have asyncio's own loop, whose sockets are set up differently.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from itertools import cycle

@@ -6,8 +6,6 @@ docs/guides/state.md ("Handling failed writes"): it tracks every state that may 
 outcome, and checks that the next call sees one of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -5,8 +5,6 @@ lost, writes arrive late, and timeouts cancel calls at any point. A transaction 
 state that it left. Since transactions run one at a time, each must find what the last committed one left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

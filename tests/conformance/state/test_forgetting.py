@@ -1,7 +1,5 @@
 """Deleting grains with `forget`, on each database."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

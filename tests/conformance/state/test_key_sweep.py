@@ -1,7 +1,5 @@
 """What remains of idempotency keys after their grain's deletion, on each database."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from datetime import timedelta

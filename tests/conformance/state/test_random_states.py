@@ -1,7 +1,5 @@
 """Random state operations on a failing store, compared with a model: in memory, Redis and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The state store suite, in memory and on the identity storages."""
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Stored idempotency keys on each database."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import asynccontextmanager

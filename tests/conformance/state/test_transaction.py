@@ -1,7 +1,5 @@
 """`transaction` on each store: memory, Redis, Redis Cluster and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Random programs on a transactional class agree with plain Python, through errors, retries and reactivations."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections import Counter

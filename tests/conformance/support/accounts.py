@@ -1,7 +1,5 @@
 """Accounts that pay each other through the outbox, and their members on Redis."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

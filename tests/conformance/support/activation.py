@@ -1,7 +1,5 @@
 """A stand-in for the activation that opens a state store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """ConsulSite: a `Site` whose members find each other through Consul, with gRPC on loopback ports and no Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

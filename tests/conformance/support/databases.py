@@ -1,7 +1,5 @@
 """A member that stores its state and jobs in memory, Redis or PostgreSQL."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

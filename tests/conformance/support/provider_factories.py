@@ -1,7 +1,5 @@
 """The backends of the conformance suites for cluster providers."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 from typing import Any

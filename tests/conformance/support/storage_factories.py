@@ -1,7 +1,5 @@
 """The databases that the identity storages are tested on, behind one interface."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`pass_time` with reminders and the outbox in PostgreSQL: the test of a service that has tables of its own."""
 
-from __future__ import annotations
-
 import inspect
 import uuid
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`/readyz` while Redis is new, unavailable or recovered."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The database users that the security page gives to clients, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

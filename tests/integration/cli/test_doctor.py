@@ -1,7 +1,5 @@
 """How `dbgrains doctor` reports a listed member that does not respond, and a full Redis."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clusters that were given a name, kinds, and at most the address of a Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import (

@@ -1,7 +1,5 @@
 """Grains called from threads that have no event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Generated grains behave the same when called locally, from another member and from a client."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """Storage of the demo's counters with lookups that have no records: an older token cannot write."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The health check of Redis in compose.yaml, run without Docker."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Which requests the reverse proxies in deploy/ forward to the booking service, and which they reject."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The gRPC server, called over real connections by clients that have only the .proto file."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """The database lookup on a real server, in real time with short leases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Operators read the state of stuck and inactive grains, if the member allows it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace

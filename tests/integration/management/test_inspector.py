@@ -1,7 +1,5 @@
 """Cluster inspection: operators find a stuck grain and the grain that it waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """A killed member is reported to operators, and a graceful shutdown raises no alarm."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.management.client.inspector import Inspector

@@ -1,7 +1,5 @@
 """The operator service: queries activate no grain, and only an unambiguous command drains a member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Logs in Redis have no TTL, and the members delete the expired messages of unused topics."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

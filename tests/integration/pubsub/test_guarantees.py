@@ -1,7 +1,5 @@
 """The cells of the table of delivery guarantees in docs/guides/pubsub.md that no other test covers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

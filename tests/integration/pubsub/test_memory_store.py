@@ -1,7 +1,5 @@
 """Members that each keep the subscribers of their topics in their own memory."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Persistent topics while members and the database fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

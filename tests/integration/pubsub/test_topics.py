@@ -1,7 +1,5 @@
 """Topics across members: delivery, moving subscribers, and the effects of failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

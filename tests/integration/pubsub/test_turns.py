@@ -1,7 +1,5 @@
 """Readers, producers and callbacks that outlive the turn or transaction that started them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Typed grains as subscribers: named by a reference, and receiving in `on_receive`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Peers that connect over real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Remoting over loopback sockets, and grpcio clients on a member's port."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

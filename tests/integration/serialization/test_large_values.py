@@ -1,7 +1,5 @@
 """Large arguments and results are processed in chunks, so that other tasks can run."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Retries of a failed call with its idempotency key."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

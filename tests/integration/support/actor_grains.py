@@ -1,7 +1,5 @@
 """Grains for cluster tests. Each handles a few messages, and records its events in a `Diary`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

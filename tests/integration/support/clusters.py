@@ -1,7 +1,5 @@
 """The in-memory cluster layouts in which tests call grains."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

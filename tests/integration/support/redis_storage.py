@@ -1,7 +1,5 @@
 """Helpers for tests of the identity storage under Redis faults."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Typed grains for the tests, and the cluster layouts in which they are called."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import enum

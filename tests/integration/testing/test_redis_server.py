@@ -1,7 +1,5 @@
 """The servers that tests, demo and benchmarks start."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

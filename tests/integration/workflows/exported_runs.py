@@ -5,8 +5,6 @@ python -m tests.integration.workflows.exported_runs
 This writes `FILE`. The committed one is from Python 3.11, and must resume on every later Python and dbgrains.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -61,7 +61,6 @@ def shout(word):
 """
 
 TRIPS = """
-from __future__ import annotations
 import datetime, uuid
 from dbgrains import Grain, workflow
 import trip_texts

@@ -5,8 +5,6 @@ Five members, three clients and real Redis servers as processes; each row is one
 their limits. Exits with status 1 if a limit is exceeded.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """Accounts: grains whose every change is stored with its name, so that a history can be judged to the last call."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dbgrains import Grain, State, StateList, transaction

@@ -5,8 +5,6 @@ sales of `make workflows`, and the transactions across grains are those of `test
 checks, and `bank_deployment` runs the bank on processes. The rehearsal also runs it on the previous release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The bank's checks: they compare the acknowledged requests with what the accounts and the ledger store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

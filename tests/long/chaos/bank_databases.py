@@ -3,8 +3,6 @@
 Every method blocks. Afterwards the database is replicated as before, so the operations can be repeated.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -4,8 +4,6 @@ No fault excuses a violation: after the only one that loses acknowledged writes,
 Only the vouchers of those seconds leave the audit.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

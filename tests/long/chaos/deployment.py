@@ -1,7 +1,5 @@
 """Five members and three clients as processes, each with a Redis of its own to lose."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

@@ -3,8 +3,6 @@
 They are the faults of the chaos table, without its measurements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -3,8 +3,6 @@
 Each line of its file is a `Call`, in JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

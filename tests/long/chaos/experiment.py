@@ -1,7 +1,5 @@
 """Run rows: deploy the processes that they need, inject their faults, and check the traces of all processes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterable

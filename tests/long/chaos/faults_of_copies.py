@@ -3,8 +3,6 @@
 Each leaves the bank as it found it, so any scenario can repeat them. The bank's audit finds the damage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Member faults: killed, stopped, blocked, restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

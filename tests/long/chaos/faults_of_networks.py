@@ -3,8 +3,6 @@
 Each member has its own network namespace, and faults are packet filter rules in it. Redis and the clients are outside.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

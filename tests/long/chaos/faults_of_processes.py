@@ -1,7 +1,5 @@
 """Process faults: a member crashes at a critical point, does not shut down, or runs short of a resource."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Faults of Redis and of the connections to it: first a single server, then multi-server deployments."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Reminders, outboxes and persistent topics while members and Redis are killed, and while no process is running."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -8,8 +8,6 @@ activations  the token of the activation that responded, and its count. This det
              one responds after the other has already responded with a larger token
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

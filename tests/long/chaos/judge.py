@@ -1,7 +1,5 @@
 """Checks and measurements on the traces of the processes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ Its grains count, some of them in Redis. Each turn first logs its effect in a fi
 fenced, and replies.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import collections

@@ -5,8 +5,6 @@ address on the bridge, used by Redis, the clients and the test. Rules are added 
 that member. Everything is removed when the context exits. Requires root, `ip` and `iptables`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,19 +1,14 @@
 """The report of a proof, as one HTML file: the injected faults, the clients' results, and the checks."""
 
-from __future__ import annotations
-
 import html
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.long.chaos.history import History, Judgement, Operation, first_unexplained
 from tests.long.chaos.judge import Call
-
-if TYPE_CHECKING:
-    from tests.long.chaos.proof import Run
+lazy from tests.long.chaos.proof import Run
 
 WIDTH = 960
 LABELS = 110

@@ -7,8 +7,6 @@ checkers search the recorded calls for an order that explains the responses. The
 audited. The report is build/proof/index.html, next to the call histories. Exits with status 1 on a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """A TCP proxy that injects network faults into connections."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

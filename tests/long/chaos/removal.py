@@ -1,7 +1,5 @@
 """The removal of a dead member with very many records: how long it keeps Redis busy, and what stays behind."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rows of the chaos table: an experiment, what was required, and what was seen."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Many faults one after another, for as long as asked: a minute in the table, an hour and more with `--minutes`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

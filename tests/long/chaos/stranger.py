@@ -1,7 +1,5 @@
 """A process that opens and aborts TLS connections to members: python -m tests.long.chaos.stranger FOLDER PORT ..."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

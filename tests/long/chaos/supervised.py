@@ -1,7 +1,5 @@
 """Members as workers of `dbgrains run`, with fast failover, and the faults that could cause a wrong proof of death."""
 
-from __future__ import annotations
-
 import os
 import random
 import shlex

@@ -1,7 +1,5 @@
 """The short chaos scenarios, which must pass even on a busy machine. `make chaos` runs all scenarios."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.long.chaos.experiment import ROWS, experiments

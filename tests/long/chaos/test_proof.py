@@ -1,7 +1,5 @@
 """The checkers of `make proof` detect members that ignore their lease, and violations in constructed histories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The proxy injects only faults that a real network can cause."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

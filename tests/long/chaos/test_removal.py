@@ -1,7 +1,5 @@
 """All records of a dead member are removed in small batches. `make chaos` times them, with a million records."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer

@@ -7,8 +7,6 @@ every acknowledged increment, and every member that was asked to leave left with
 Needs a Docker engine and docker-compose (or `docker compose`); it isn't part of `make test`.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Logs, inputs and findings are in build/fuzz/NAME. The next run continues from those inputs, and retries the findings.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

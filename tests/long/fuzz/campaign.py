@@ -4,8 +4,6 @@ It needs a process of its own, because atheris instruments modules on import, an
 An exception does not end the campaign. For each line that raises, the first input is saved, and the traceback logged.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The application under the fuzzers: a grain with many types of arguments, and its gateway."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal

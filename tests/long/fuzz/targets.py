@@ -3,8 +3,6 @@
 No target opens a socket. To add one, write a function with `@target`: both the campaign and the tests then run it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

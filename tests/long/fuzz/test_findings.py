@@ -1,7 +1,5 @@
 """Inputs on which a parser has raised an undocumented error."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.backends.redis.client.url import parse_deployment

@@ -1,7 +1,5 @@
 """Runs each fuzz target on seeded mutations of its samples. The inputs are the same in every run."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

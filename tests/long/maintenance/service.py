@@ -1,7 +1,5 @@
 """A service of two members and a client, and what its callers notice during an event."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict

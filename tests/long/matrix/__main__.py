@@ -4,8 +4,6 @@ Without arguments, run the long row, `floor`, which has the lowest allowed versi
 short rows.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

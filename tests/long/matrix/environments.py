@@ -1,7 +1,5 @@
 """The virtualenvs of the matrix, in `.matrix/`. The Makefile installs them as it installs `.venv`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tomllib

@@ -4,8 +4,6 @@ A wheel, a source package and a git URL are made of the last commit. Each is ins
 the first program of README.md in an empty folder, which must print what README.md says.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

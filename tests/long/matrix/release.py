@@ -3,8 +3,6 @@
 Nothing is published: the program ends with what is left to a person. It builds twice, in two folders, and compares.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess

@@ -8,8 +8,6 @@ could see; for each of the others a test is missing.
 Exit code 0 when all mistakes were noticed, 1 when some were not, 2 when no test passes without a mistake.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

@@ -1,7 +1,5 @@
 """A copy of the checkout, in which tests run with a mistake. The checkout itself is only read."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

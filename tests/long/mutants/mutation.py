@@ -3,8 +3,6 @@
 Only what functions do is changed. Annotations, defaults, log lines and the texts of errors stay as they are.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`make mutants` generates plausible bugs, and lists those that no test detects."""
 
-from __future__ import annotations
-
 import subprocess
 import textwrap
 from pathlib import Path

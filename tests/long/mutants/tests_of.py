@@ -1,7 +1,5 @@
 """Which tests are responsible for a source file."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The process that runs tests in the copy, and reports each of them to the `Bench`."""
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

@@ -10,8 +10,6 @@ Registries are consul and kubernetes, the default. For `storm` and `times` there
 seeds, for SeedProvider, which has none.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import subprocess

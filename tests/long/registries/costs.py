@@ -1,7 +1,5 @@
 """The CPU time of a registry and of its members, by cluster size."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

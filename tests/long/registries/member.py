@@ -6,8 +6,6 @@ tests: each turn logs its effect in a file that all members append to, and `test
 Each member also calls grains itself, because a process that was paused first uses what it has in memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -10,8 +10,6 @@ Members get the permissions defined in `deploy`, and no others. Nothing here con
 when it gets modules.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 A member that exits is restarted at its address, as by an orchestrator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

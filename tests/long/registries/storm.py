@@ -1,7 +1,5 @@
 """Kill and freeze members and their registry at random, while checking for duplicate activations."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Final

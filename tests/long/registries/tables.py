@@ -1,7 +1,5 @@
 """The tables that the commands `storm`, `times` and `costs` print."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A real API server accepts the manifests in `deploy/kubernetes`: `make registries ARGS="test kubernetes"`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@
 `tests/conformance/core/membership/test_registry_providers.py`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import uuid

@@ -1,7 +1,5 @@
 """How long grains are unavailable after a fault, with one provider and one lookup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Final

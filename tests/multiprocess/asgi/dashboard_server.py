@@ -1,7 +1,5 @@
 """A dashboard on a real port, whose API responses a test can replace."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

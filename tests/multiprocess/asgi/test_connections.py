@@ -1,7 +1,5 @@
 """The code of the guide "Commands to a connection", with member processes, uvicorn and real WebSocket clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The dashboard of an unhealthy cluster in a real browser, with prepared reports from its members."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

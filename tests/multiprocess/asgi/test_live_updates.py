@@ -1,7 +1,5 @@
 """The code of the guide "Live updates", under uvicorn and with real WebSocket clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The shop of docs/guides/fastapi.md in real web servers, which are stopped under load with no failed request."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

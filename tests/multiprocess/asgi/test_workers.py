@@ -1,7 +1,5 @@
 """Web workers without Redis warn that they share nothing."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

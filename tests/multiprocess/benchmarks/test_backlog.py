@@ -1,7 +1,5 @@
 """The backlog benchmarks store copies that members can use, and notice the faults that they report."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.fixtures.seeding import TEMPLATE, a_database, identity_of

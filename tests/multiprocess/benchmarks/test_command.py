@@ -1,7 +1,5 @@
 """`python -m benchmarks` as `make bench` runs it: short, to see that it runs, not how fast."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 This module is also the application. The variable `DATABASE` has its URL.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

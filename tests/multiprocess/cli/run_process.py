@@ -1,7 +1,5 @@
 """`dbgrains run` as a subprocess, with a small application."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 It uses only what the released documentation shows: 0.1.0 has no declared states, and no PostgreSQL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """What commands print and return under an access policy."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The commands as an operator types them: those of docs/reference/cli.md, against members and a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

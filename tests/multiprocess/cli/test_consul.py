@@ -1,7 +1,5 @@
 """The commands over members that find each other through Consul, and have no Redis."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

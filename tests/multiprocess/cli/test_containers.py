@@ -1,7 +1,5 @@
 """The commands find members in containers, by the members' own program."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """`dbgrains find` and `dbgrains index`, with a class that gets its indexes after grains of it were stored."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The commands find the members of any provider through the application's cluster object."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

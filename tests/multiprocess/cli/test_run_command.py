@@ -1,7 +1,5 @@
 """`dbgrains run`: members of a program, as a developer starts them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

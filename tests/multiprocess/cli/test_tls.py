@@ -1,7 +1,5 @@
 """The commands against members that use TLS and have different versions of a kind."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

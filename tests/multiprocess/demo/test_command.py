@@ -1,7 +1,5 @@
 """The demo as a user runs it, in a process of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The demo with the lookups that keep no records: members as processes, one killed and replaced, nothing lost."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

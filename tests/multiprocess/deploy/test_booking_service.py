@@ -1,7 +1,5 @@
 """The booking service in two processes, with the command of deploy/Dockerfile and the environment of its manifest."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

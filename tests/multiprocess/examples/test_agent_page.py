@@ -1,7 +1,5 @@
 """The page of the agent example in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """When a process of an example is killed, grains that only publish to it keep working."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from contextlib import suppress

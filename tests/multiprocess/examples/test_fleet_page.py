@@ -1,7 +1,5 @@
 """The devices example, started with the command in its README and watched in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """The examples' pages in a real browser: each change reaches the other browsers, including those on another server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

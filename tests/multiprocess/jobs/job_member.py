@@ -1,7 +1,5 @@
 """A member of the previous release: python -m tests.multiprocess.jobs.job_member serve REDIS_URL"""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

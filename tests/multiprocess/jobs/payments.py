@@ -7,8 +7,6 @@ its account. In the end all lines of all books are checked: that each balance fo
 was given was taken, once. With `memory` the members are simulated.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

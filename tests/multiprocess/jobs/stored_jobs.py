@@ -3,8 +3,6 @@
 python -m tests.multiprocess.jobs.stored_jobs REDIS_URL POSTGRES_DSN store|serve
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Many concurrent jobs on real databases."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from datetime import timedelta

@@ -3,8 +3,6 @@
 python -m tests.multiprocess.management.stuck_member --redis URL --node a
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -1,7 +1,5 @@
 """The command line and the dashboard explain why a grain is stuck, in a cluster of three processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

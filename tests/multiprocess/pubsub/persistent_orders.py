@@ -5,8 +5,6 @@
 Each order that the topic has accepted must be in the books of all ledgers, and must have counted once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -3,8 +3,6 @@
 The table in docs/guides/pubsub.md lists what each failure may lose; these tests count it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import uuid

@@ -1,7 +1,5 @@
 """Topics and `outbox.publish` during a rolling upgrade from the previous release."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AsyncExitStack
 

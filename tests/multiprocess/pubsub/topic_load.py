@@ -6,8 +6,6 @@ Without a directory it is a member. With one it is a client that publishes to it
 counts its rounds in the file `<name>.rounds`, and writes `<name>.json` when the file `stop` appears.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

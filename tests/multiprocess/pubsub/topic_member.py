@@ -6,8 +6,6 @@ Hosts the kind `listener` as well: a grain that subscribes to the topic named by
 what it got.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """A process that answers, with nothing but a remote: python -m tests.multiprocess.remote.peer [CERTIFICATE KEY CA]."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

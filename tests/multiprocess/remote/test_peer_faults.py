@@ -1,7 +1,5 @@
 """Remoting with a peer process that is killed, paused or shut down gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

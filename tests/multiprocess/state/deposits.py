@@ -6,8 +6,6 @@ The client has no retry loop. Every call must succeed, and an account's replies 
 balance, so a lost deposit cannot hide a duplicated one.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -3,8 +3,6 @@
 python -m tests.multiprocess.state.indexed_orders REDIS_URL [DSN]
 """
 
-from __future__ import annotations
-
 import sys
 
 from dbgrains import Cluster, Grain, PostgresStateStore, RemoteConfig, State, run, transaction

@@ -1,7 +1,5 @@
 """Searches during a rolling upgrade from the previous release, on indexes that 0.2.0 built."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

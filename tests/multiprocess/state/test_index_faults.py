@@ -1,7 +1,5 @@
 """Indexes while members are killed and the database fails: all entries are compared with all states."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from random import Random

@@ -6,8 +6,6 @@ python -m tests.multiprocess.state.ticket_member MODE URL [DSN]
 function. It searches them all the time, and prints each failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

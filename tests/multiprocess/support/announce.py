@@ -1,7 +1,5 @@
 """Tells the parent process that a member is ready, as `MemberProcess` expects it, whichever version the member runs."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

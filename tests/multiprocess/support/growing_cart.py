@@ -4,8 +4,6 @@ Members of the previous release can run it, too. `Buyers` are clients of one ver
 of others, and notice when a call fails or when something that was saved is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import defaultdict

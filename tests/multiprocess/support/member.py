@@ -4,8 +4,6 @@ Hosts two kinds: `probe`, which answers who and where it is, and `keeper`, which
 released version can run it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Start members as processes, and find out where grains live."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A web server with a cluster in it, as a real process."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

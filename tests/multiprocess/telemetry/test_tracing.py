@@ -4,8 +4,6 @@ The spans arrive at a receiver in this process. `make collector` builds a real O
 test with the collector in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -6,8 +6,6 @@ Its processes are members, or with `--web` a web server that is a client of them
 `trace` does here.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -6,8 +6,6 @@
 The load and its checks are in `workflow_orders`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

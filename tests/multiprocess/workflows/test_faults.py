@@ -1,7 +1,5 @@
 """Workflows on real processes and databases, through crashes and a rolling deploy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.multiprocess.workflows.campaign import experiment

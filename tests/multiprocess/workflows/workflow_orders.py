@@ -4,8 +4,6 @@ Every run must end as its customer has decided, and each account must have exact
 endings. Waits time out only after a day, so a lost signal or wake-up leaves its run unfinished.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable

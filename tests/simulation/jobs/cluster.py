@@ -1,7 +1,5 @@
 """A simulated cluster that runs jobs."""
 
-from __future__ import annotations
-
 from dbgrains import Reminders
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 

@@ -1,7 +1,5 @@
 """How crashes, lost leases and lost replies count against the attempts of a job."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

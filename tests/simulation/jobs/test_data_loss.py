@@ -1,7 +1,5 @@
 """A job whose commit the database has lost is still applied exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Jobs that run for long, and the limit of those that run together."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import timedelta

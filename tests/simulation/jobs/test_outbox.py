@@ -1,7 +1,5 @@
 """Payments between grains in a simulated cluster whose members and database fail."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

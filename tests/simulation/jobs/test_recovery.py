@@ -1,7 +1,5 @@
 """The backlog of a `@group_commit` method shares its commits after a restart, and still counts its crashes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 Every twentieth seed is also run over whole clusters.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -3,8 +3,6 @@
 `lookup_members` imitates the cluster around its lookup, which is fast. These tests run the real cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress

@@ -7,8 +7,6 @@ Time advances in seconds, and members that aren't `away` renew their leases ever
 everything else is an event that may or may not happen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeAlias
 

@@ -5,8 +5,6 @@ grain; `lease_model` has the events. States are looked at in the order of their 
 first violation that is met has a trace with the fewest events.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

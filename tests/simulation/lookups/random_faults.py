@@ -1,7 +1,5 @@
 """Joins, leaves, crashes, partitions and heals in random order, from one seed, under load; then peace."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

@@ -1,7 +1,5 @@
 """Races that test a directory owner's guarantee, and that randomized fault tests seldom hit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

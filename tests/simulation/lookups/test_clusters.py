@@ -1,7 +1,5 @@
 """Randomized fault tests of whole clusters, with the lookups that store no records."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """No order of a few events gives a grain two activations, and each rule of the leases is needed for that."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The cost of a database outage to callers: at most one quarantine, and no long waits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine

@@ -4,8 +4,6 @@ Randomized fault tests of the lookups without a database.
 With an ordered provider no grain has two activations, and all grains respond afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

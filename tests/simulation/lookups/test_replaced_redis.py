@@ -1,7 +1,5 @@
 """The Redis with the leases and the membership list is replaced, in virtual time."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

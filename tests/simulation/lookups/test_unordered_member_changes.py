@@ -4,8 +4,6 @@ Randomized fault tests with an unordered provider: members join and leave concur
 Short pauses and reset streams must not duplicate an activation. A partition may, but only until it heals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Slow grains in a simulated cluster whose provider is unordered."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

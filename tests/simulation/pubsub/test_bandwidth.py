@@ -1,7 +1,5 @@
 """A message is sent to a process once, however far its subscribers drift apart."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

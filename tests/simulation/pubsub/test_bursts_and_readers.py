@@ -1,7 +1,5 @@
 """Publishes in bursts, and readers of quiet topics, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Topics` of a stage need no store, as in `cluster_of`."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """`on_gap` when the member of a topic dies or leaves, and nothing is published afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

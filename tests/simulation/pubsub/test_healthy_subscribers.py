@@ -9,8 +9,6 @@ every message, once and in order:
     many more messages                           the only subscriber, or by far the fastest
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field

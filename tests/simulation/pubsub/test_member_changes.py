@@ -1,7 +1,5 @@
 """The guarantees of docs/guides/pubsub.md, while connections break and members leave, crash, freeze and join."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

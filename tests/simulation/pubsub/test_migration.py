@@ -1,7 +1,5 @@
 """Waiting publishers and lagging subscribers when their topic moves gracefully to another member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Topics while the network fails between their member and their subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

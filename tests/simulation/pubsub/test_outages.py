@@ -1,7 +1,5 @@
 """Topics while the database is frozen or unavailable: they resume as soon as it recovers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

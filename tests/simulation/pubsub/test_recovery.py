@@ -1,7 +1,5 @@
 """Publishers, subscribers and readers of topics after a failure, a crash or a rejoin."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

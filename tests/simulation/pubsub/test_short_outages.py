@@ -1,7 +1,5 @@
 """Producers and subscribed functions while the database is briefly unavailable, or comes back empty."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Topics with slow subscribers, stores and notifications, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

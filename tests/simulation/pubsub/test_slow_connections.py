@@ -1,7 +1,5 @@
 """Healthy subscribers and grains in a process whose connection is slow."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Subscribers that are slower than their publishers, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """At-most-once subscribers with a turn that takes longer than `subscriber_timeout_s`, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages of topics that the process of a subscriber cannot decode."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import make_dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Requests to a peer that has crashed, and the warning about its lost streams."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Grains that record texts and count them in transactions, on a store whose writes can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """After the database loses writes, grains detect the loss and continue from the stored state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A `save()` outside a transaction does not undo or repeat a write whose reply was lost."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A redelivered topic message is applied once, with `transactional=True` or `transaction`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 

@@ -1,7 +1,5 @@
 """A transaction that is retried after a failure is applied exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from contextlib import suppress

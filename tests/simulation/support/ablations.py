@@ -4,8 +4,6 @@ The product has no flags that turn them off. Each ablation replaces one of its f
 simulated members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A campaign of seeded runs in parallel processes: its command line, progress and failure reports."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """Amazon ECS in virtual time, with responses that are some seconds old."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The backend of the database lookup for `lookup_members`: a database in memory, and connections that fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

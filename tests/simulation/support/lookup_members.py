@@ -10,8 +10,6 @@ These invariants are checked, unless the membership provider is unordered:
     I3  effects on an identity come with tokens that never fall
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from abc import ABC, abstractmethod

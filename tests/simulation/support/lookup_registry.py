@@ -8,8 +8,6 @@ Each member follows the registry's numbered membership lists at its own pace. Th
   has recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Captures the dashboard events and the log of simulated members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """One random fault at a time, injected while a scenario runs. `Nemesis` has schedules of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

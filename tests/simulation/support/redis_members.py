@@ -7,8 +7,6 @@ old primary serves on, and its clock jumps.
     replace(storm, stage=replace(storm.stage, registry=RedisRegistry), prepare=open_list)
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence, Sized
 from functools import cache

@@ -5,8 +5,6 @@ the times a little, so that none depends on a lucky millisecond. All of them are
 judged by the same checkers as storms are.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Simulated members that find each other through `SeedProvider`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dbgrains import PartitionIdentityLookup, SeedProvider

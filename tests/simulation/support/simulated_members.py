@@ -11,8 +11,6 @@ hanging lists). Events happen in the order of their time, then in the order in w
 gives the same run.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

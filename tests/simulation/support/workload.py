@@ -5,8 +5,6 @@ They report each turn, so that the history knows when an activation certainly ac
 and some do not end when they are cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The checkers detect the violations in small, fixed histories, and accept the valid histories."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

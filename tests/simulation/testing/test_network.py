@@ -1,7 +1,5 @@
 """The simulated network: the transport suite, and fault injection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

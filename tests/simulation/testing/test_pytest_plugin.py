@@ -1,7 +1,5 @@
 """The pytest plugin with a user's grains: one test per seed, and reproducible failures."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest_plugins = ["pytester"]

@@ -1,7 +1,5 @@
 """A seed reproduces its run in any process, and a failure reports how to replay it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

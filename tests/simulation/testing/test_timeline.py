@@ -1,7 +1,5 @@
 """Processes in virtual time: each has its own clock, can be paused, and can crash between two instructions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Each statement has an id that survives edits. The program reports outcomes under that id to its `run`, an `OfflineRun`.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field
 from random import Random

@@ -4,8 +4,6 @@ Each execution of a run keeps a trace of everything that it has seen, and books 
 A replay that takes another branch therefore books other entries. One execution must explain the whole ledger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter, defaultdict

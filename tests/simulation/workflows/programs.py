@@ -4,8 +4,6 @@ Every program ends on a correct engine. It waits forever only where a timeout or
 only if it raises no errors: as in plain asyncio, an error can replace a cancellation and then be caught.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from textwrap import indent

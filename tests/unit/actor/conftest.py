@@ -1,7 +1,5 @@
 """Fixtures: an actor system per test, and a log that its actors share."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncIterator, Iterator
 

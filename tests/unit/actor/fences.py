@@ -1,7 +1,5 @@
 """Actors behind a fence whose lease a test expires and renews."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Behavior without a system. `test_middleware_in_actors` tests it in actors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

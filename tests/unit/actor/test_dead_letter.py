@@ -1,7 +1,5 @@
 """Dead letters are counted, published and logged at a limited rate. A waiting sender is notified."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """EventStream: subscriptions by type, and handlers whose errors do not reach the publisher."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """An actor whose lease has expired starts no turn and sends nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

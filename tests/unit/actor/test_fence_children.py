@@ -1,7 +1,5 @@
 """Children, timers and continuations of an actor stop with its lease. After that the actor only cleans up."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A future resolves once, or fails at its deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from itertools import pairwise

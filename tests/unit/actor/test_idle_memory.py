@@ -1,7 +1,5 @@
 """Idle actors need one object, and no timer or Task."""
 
-from __future__ import annotations
-
 import sys
 
 from dbgrains.actor.cells.actor_cell import ActorCell

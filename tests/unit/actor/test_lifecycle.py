@@ -1,7 +1,5 @@
 """Lifecycle: the order of an actor's messages, and what the actor can do at each point."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

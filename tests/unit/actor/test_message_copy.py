@@ -1,7 +1,5 @@
 """The receiver of a message gets a copy of its mutable data. Other objects are shared."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import datetime

@@ -1,7 +1,5 @@
 """Middleware: how chains are built, and whether they can wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from inspect import isawaitable

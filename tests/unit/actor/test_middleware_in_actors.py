@@ -1,7 +1,5 @@
 """Middleware, context decorators and behaviors in a running actor system."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Registry: finds the process for a PID."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.actor.dead_letter import DeadLetterProcess

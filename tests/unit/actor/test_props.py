@@ -1,7 +1,5 @@
 """Props: how actors are created, and middleware between them and their messages."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -5,8 +5,6 @@ fail, stop, restart, spawn and watch. Each actor checks what it observes. The wh
 idle, and after they have stopped. The seed reproduces a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

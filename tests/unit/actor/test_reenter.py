@@ -1,7 +1,5 @@
 """`reenter_after`: a later turn with the current message."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

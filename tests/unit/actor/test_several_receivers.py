@@ -1,7 +1,5 @@
 """Each receiver of a request handles or dead-letters it, unless the caller has abandoned it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Shutdown: in order, in time, and complete."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Supervision: which strategy decides about a failed actor, and how the decision is carried out."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """ActorSystem: several systems in one process, and a complete shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Timers and receive timeouts fire once per interval, and stop with their actor."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Watching: exactly one `Terminated` when an actor is gone."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An ASGI application behind uvicorn, in the process of the test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A grain and its client, as the generator writes them for a .proto."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.wrappers_pb2 import Int64Value

@@ -1,7 +1,5 @@
 """The dashboard's authentication, permissions and pages."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from html.parser import HTMLParser

@@ -1,7 +1,5 @@
 """Grain injection into endpoints, the cluster's lifespan, and the lame-duck delay of shutdown signals."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

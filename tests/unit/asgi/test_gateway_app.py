@@ -1,7 +1,5 @@
 """Grains for HTTP clients: paths, arguments, results, errors, streams and limits, as a client sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

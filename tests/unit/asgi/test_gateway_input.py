@@ -1,7 +1,5 @@
 """The gateway responds to malformed requests with a short error that names the problem."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

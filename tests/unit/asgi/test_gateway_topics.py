@@ -1,7 +1,5 @@
 """Topics as server-sent events, which resume after a disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

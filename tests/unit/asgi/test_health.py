@@ -1,7 +1,5 @@
 """Health probes return 200 when healthy, and otherwise 503 with the reason."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """`sse_response` in an application's own endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """GroupCommit: batching, limits, cancellation and errors. Its namesake in tests/conformance uses databases."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Export files: a damaged file is rejected before anything is imported, and an interrupted export resumes."""
 
-from __future__ import annotations
-
 import resource
 import stat
 import tracemalloc

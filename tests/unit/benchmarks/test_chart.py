@@ -1,7 +1,5 @@
 """The panels of the README's chart."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 from benchmarks.harness import chart

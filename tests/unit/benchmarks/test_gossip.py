@@ -1,7 +1,5 @@
 """The size of a gossip exchange is limited, regardless of the cluster's size."""
 
-from __future__ import annotations
-
 from benchmarks.membership.gossip import EXCHANGE_SIZES, exchange_bytes
 
 

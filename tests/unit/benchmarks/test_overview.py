@@ -1,7 +1,5 @@
 """`make bench` runs the core on any machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import __main__ as command

@@ -1,7 +1,5 @@
 """`--page` stores the results and generates the pages from them. A failing benchmark does not lose the others."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Benchmark targets, and the formatting of results as tables and JSON."""
 
-from __future__ import annotations
-
 import copy
 import io
 import json

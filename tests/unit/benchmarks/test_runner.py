@@ -1,7 +1,5 @@
 """The runner interleaves rounds and reports the median."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Command-line options, and the errors for invalid arguments or an unreachable or misconfigured Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import json

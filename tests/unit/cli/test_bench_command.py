@@ -1,7 +1,5 @@
 """How `dbgrains bench` times calls."""
 
-from __future__ import annotations
-
 from dbgrains.cli.commands.bench_command import timed
 from dbgrains.errors import ConnectionLostError, Outcome
 

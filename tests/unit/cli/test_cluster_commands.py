@@ -1,7 +1,5 @@
 """How commands resolve member names, and the notes below the table of `dbgrains members`."""
 
-from __future__ import annotations
-
 import pytest
 from rich.console import Console
 

@@ -1,7 +1,5 @@
 """`dbgrains doctor` diagnoses Redis failures and deployment mistakes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

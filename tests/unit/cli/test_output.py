@@ -1,7 +1,5 @@
 """Terminal output of numbers, tables and untrusted strings."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

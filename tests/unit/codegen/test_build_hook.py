@@ -1,7 +1,5 @@
 """Hatch builds a working wheel with the build hook, in a subprocess."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

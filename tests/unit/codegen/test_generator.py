@@ -1,7 +1,5 @@
 """Code generation from .proto files, and the errors for unsupported input."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

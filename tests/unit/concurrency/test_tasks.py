@@ -1,7 +1,5 @@
 """Background tasks: held, awaited, cancelled, and their failures logged."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """AccessPolicy: permissions by caller name, and the error for a denied caller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

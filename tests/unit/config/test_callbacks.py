@@ -1,7 +1,5 @@
 """A coroutine function is rejected at configuration time if the callback must be synchronous."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A duration means the same as a number of seconds and as a timedelta."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Invalid lease settings and their error messages."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

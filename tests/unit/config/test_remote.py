@@ -1,7 +1,5 @@
 """`RemoteConfig`: the choice of transport, and invalid settings."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """An argument of the wrong type is rejected early, with its name and the expected type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

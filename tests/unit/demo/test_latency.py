@@ -1,7 +1,5 @@
 """Quantiles from buckets are close enough, and never beyond what was measured."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.demo.load import Latencies

@@ -1,7 +1,5 @@
 """The ledger detects lost and duplicated writes. The demo's exit code depends on it."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.demo.load import Ledger

@@ -1,7 +1,5 @@
 """Errors of the package."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Logged errors are short, name the cause, and contain no state."""
 
-from __future__ import annotations
-
 import traceback
 from unittest import mock
 

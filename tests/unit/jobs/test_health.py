@@ -1,7 +1,5 @@
 """Metrics and `doctor` report jobs that have failed, are overdue or name a missing method."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

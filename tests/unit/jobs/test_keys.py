@@ -1,7 +1,5 @@
 """When the key of a job becomes free, and jobs that store their successors."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

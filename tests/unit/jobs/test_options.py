@@ -1,7 +1,5 @@
 """Ids, keys, cancellation, attempts, timeouts, failure handlers and limits of jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Outbox calls are persisted, and retried until they succeed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

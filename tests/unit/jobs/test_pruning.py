@@ -1,7 +1,5 @@
 """The record that a job has committed is kept while the job is stored, and is deleted afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains import Cluster, Grain, State, reentrant, transaction

@@ -1,7 +1,5 @@
 """The recipes in docs/guides whose grains have an outbox, when a service fails at first."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

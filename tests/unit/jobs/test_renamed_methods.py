@@ -1,7 +1,5 @@
 """Outbox calls to a renamed method."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import wraps
 

@@ -1,7 +1,5 @@
 """Large JSON is encoded and decoded in a thread, so that it does not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Calling methods with JSON, as web clients and the CLI do."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Thousands of similar log events are summarized in a few lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Events reach the standard library's logging, or the structlog that the application has configured."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The rate limit of log events."""
 
-from __future__ import annotations
-
 import math
 
 from hypothesis import given

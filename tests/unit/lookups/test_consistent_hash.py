@@ -1,7 +1,5 @@
 """The timeout for grains that migrate because the consistent hash has changed their owner."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A process lock proves that its holder has died."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

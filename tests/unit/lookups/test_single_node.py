@@ -1,7 +1,5 @@
 """`SingleNodeIdentityLookup`: grains of one process."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

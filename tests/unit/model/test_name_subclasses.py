@@ -1,7 +1,5 @@
 """Names that are instances of a subclass of `str`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from enum import Enum, StrEnum

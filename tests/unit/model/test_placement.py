@@ -1,7 +1,5 @@
 """Member strategies and rendezvous hashing."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Members gossip the largest fencing token of each shard, and publish only to raise it."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

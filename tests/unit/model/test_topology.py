@@ -1,7 +1,5 @@
 """Ordering and tagging membership views."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.model.topology import NO_VIEW, Age, Member, Topology, View, ViewTag, age

@@ -1,7 +1,5 @@
 """`FirstHandler` receives a signal first, however other handlers are installed, and forwards it on request."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A cluster with persistent topics, and helpers that read, damage and deactivate them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Full topics and mailboxes: when publishers wait, and when a subscriber loses messages."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A persistent topic loses nothing by default: a busy subscriber uses no attempts, and dead letters are retained."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

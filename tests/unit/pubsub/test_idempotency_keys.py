@@ -1,7 +1,5 @@
 """Publishes with an idempotency key."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Delivery from persistent topics, in one process."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The batching producer: ordering, retries, backpressure, cancellation and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Random histories: whatever subscribers do, the guarantees hold."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

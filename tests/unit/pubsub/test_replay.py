@@ -1,7 +1,5 @@
 """Readers of a persistent topic: where they start, and what they report as missing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

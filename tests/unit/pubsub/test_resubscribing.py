@@ -1,7 +1,5 @@
 """A subscriber that subscribes again from the start gets the retained messages again."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """`keep`: its rules, expired messages, members that disagree, and subscriptions that a restart would break."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import datetime, timedelta

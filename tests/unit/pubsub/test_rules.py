@@ -1,7 +1,5 @@
 """The decision tables of topics and producers, and the validation of their wire format."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import PID, ClusterIdentity, PublishingErrorDecision

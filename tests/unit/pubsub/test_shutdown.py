@@ -1,7 +1,5 @@
 """Undelivered messages when a topic is deactivated, or the last member leaves."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Subscribers that exceed `subscriber_timeout_s`."""
 
-from __future__ import annotations
-
 import asyncio
 from time import perf_counter
 from typing import Any

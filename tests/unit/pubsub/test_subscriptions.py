@@ -1,7 +1,5 @@
 """Valid subscribers, and duplicate, concurrent or failed changes of a subscription."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Delivery does not block the event loop, however many topics and subscribers a process has."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Topic names, messages and handlers that are rejected."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Peers over a network in memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 

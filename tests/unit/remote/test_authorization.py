@@ -1,7 +1,5 @@
 """Logging of rejected peers."""
 
-from __future__ import annotations
-
 import structlog
 
 from dbgrains.logs.logger import get_logger

@@ -1,7 +1,5 @@
 """A message with a custom codec is sent as it was at the time of the call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace

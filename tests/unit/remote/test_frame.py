@@ -1,7 +1,5 @@
 """Frames round-trip, and malformed frames are rejected safely."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which requests and responses are batched into a frame, and which are sent immediately."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

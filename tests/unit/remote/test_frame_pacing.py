@@ -1,7 +1,5 @@
 """When a frame waits for more requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.remote.frame_pacing import WAIT_FACTOR, FramePacing

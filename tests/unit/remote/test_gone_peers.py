@@ -1,7 +1,5 @@
 """The cache of unreachable peers: when its entries expire, and what clears them earlier."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.actor.pid import PID

@@ -1,7 +1,5 @@
 """Frames that arrive faster than they are handled."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Large messages let other tasks run between two steps of decoding."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 

@@ -1,7 +1,5 @@
 """Two and more processes over a network in memory: requests, sends, order, faults."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

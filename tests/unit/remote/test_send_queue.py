@@ -1,7 +1,5 @@
 """The send queue keeps its order and limits, and completes each request once with the right outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from itertools import count

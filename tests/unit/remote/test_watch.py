@@ -1,7 +1,5 @@
 """Watching actors in other processes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Values of every supported library round-trip, or are rejected with the path of the offending field."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import ipaddress

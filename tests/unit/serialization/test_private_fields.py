@@ -1,7 +1,5 @@
 """Fields of attrs classes that start with an underscore are sent and persisted."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values that change during deserialization: a class that is not idempotent, a subclass, and an ambiguous union."""
 
-from __future__ import annotations
-
 import math
 import threading
 import uuid

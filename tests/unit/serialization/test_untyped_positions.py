@@ -1,7 +1,5 @@
 """Values annotated as `Any`, `dict` or `list`. Models deserialize to dicts there, with all their fields."""
 
-from __future__ import annotations
-
 import enum
 from collections import OrderedDict, deque
 from collections.abc import Collection

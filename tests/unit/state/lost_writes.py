@@ -1,7 +1,5 @@
 """Writes whose outcome the grain does not learn."""
 
-from __future__ import annotations
-
 from dbgrains import (
     StorageUnavailableError,
 )

@@ -1,7 +1,5 @@
 """The first answer to an idempotency key is final: a result or a rejection, but not a bug or a "not yet"."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import wraps

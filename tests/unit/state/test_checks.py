@@ -1,7 +1,5 @@
 """The warnings about changes that a method loses or may repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tracemalloc

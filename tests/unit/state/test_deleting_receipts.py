@@ -1,7 +1,5 @@
 """A job or topic message whose transaction deletes its grain is applied once."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A transaction cannot publish or make a one-way call, unless that is declared safe to keep after a rollback."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Loops over saved lists and maps get each item once, whatever happens while they wait."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

@@ -1,7 +1,5 @@
 """A method that is not a transaction stores its idempotency key if it has saved and returned."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

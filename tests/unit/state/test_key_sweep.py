@@ -1,7 +1,5 @@
 """A deletion erases the answers of a grain's idempotency keys, a page at a time, but not that their calls ran."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from uuid import UUID, uuid4
 

@@ -1,7 +1,5 @@
 """How stored idempotency keys combine with the cache, deadlines and `on_receive`."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A call cannot replace a value that other code has changed since the call read it."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The rules of `transaction`, in virtual time. `tests/conformance/state/test_transaction.py` covers each store."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

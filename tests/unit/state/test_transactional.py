@@ -1,7 +1,5 @@
 """`transactional=True`. `tests/conformance/state/test_transactional.py` runs random programs on each store."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import weakref

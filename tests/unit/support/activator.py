@@ -1,7 +1,5 @@
 """An `Activator` without a cluster around it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Helpers for tests of plain actors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Calls by kind, method and outcome, as Prometheus and OpenTelemetry get them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Metrics as Prometheus and OpenTelemetry get them, read by their own parsers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Alert rules, the dashboard in `deploy/prometheus`, and the page of metrics, as Prometheus itself reads them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

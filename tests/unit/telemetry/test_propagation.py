@@ -1,7 +1,5 @@
 """Request context and traces propagate to topic messages, timers, callbacks, activations and reminders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

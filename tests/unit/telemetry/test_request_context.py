@@ -1,7 +1,5 @@
 """The request context propagates with calls across members."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

@@ -1,7 +1,5 @@
 """The metrics page of a web server with several workers on one port."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import httpx

@@ -1,7 +1,5 @@
 """Clusters for tests of applications."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from datetime import UTC, date, datetime, timedelta

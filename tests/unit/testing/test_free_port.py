@@ -1,7 +1,5 @@
 """`free_port` returns ports on which a server can be restarted."""
 
-from __future__ import annotations
-
 import random
 import socket
 from pathlib import Path

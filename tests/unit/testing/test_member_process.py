@@ -1,7 +1,5 @@
 """Child processes report readiness, respond to signals, and never outlive their parent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

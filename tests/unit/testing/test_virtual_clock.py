@@ -1,7 +1,5 @@
 """The virtual clock skips idle time, runs deterministically, and raises on a deadlock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

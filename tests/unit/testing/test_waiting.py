@@ -1,7 +1,5 @@
 """Waiting for a condition."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Backoff between attempts, and the restart policy of actors."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which handlers can wait, read from their bytecode."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """When the circuit breaker opens, and when it allows a retry."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

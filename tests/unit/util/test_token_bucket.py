@@ -1,7 +1,5 @@
 """The token bucket."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Control characters in users' strings are escaped, so that a terminal does not interpret them."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """PostgreSQL deployments: behind PgBouncer, after a failover, and with other roles and defaults."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import uuid

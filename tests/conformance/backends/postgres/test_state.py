@@ -1,7 +1,5 @@
 """The state store suite on PostgreSQL, and state that commits with an application's own tables."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid

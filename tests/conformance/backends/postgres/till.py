@@ -1,7 +1,5 @@
 """A grain that uses state, reminders and an application table, and its cluster on PostgreSQL."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The provider suite on Amazon ECS, emulated by moto."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The provider suite, over the in-memory provider."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance

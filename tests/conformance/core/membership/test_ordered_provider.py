@@ -1,7 +1,5 @@
 """The suite for ordered providers, in memory and on an embedded Valkey."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The provider suites on PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

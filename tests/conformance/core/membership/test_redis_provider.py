@@ -1,7 +1,5 @@
 """The provider suite on Redis: fakeredis, an embedded Valkey and each Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance

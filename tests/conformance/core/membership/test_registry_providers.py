@@ -1,7 +1,5 @@
 """The provider suites on fakes of Consul and Kubernetes, and on the real ones with `make registries`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

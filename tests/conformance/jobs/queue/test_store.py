@@ -1,7 +1,5 @@
 """The reminder store suite in memory and on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

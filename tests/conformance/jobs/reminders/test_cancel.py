@@ -1,7 +1,5 @@
 """Cancelling many reminders in one transaction, on each database."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from unittest.mock import patch

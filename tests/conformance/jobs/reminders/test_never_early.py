@@ -1,7 +1,5 @@
 """No reminder, job or sleep starts before its current due time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Reminders that commit atomically with state, on each database."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from typing import Any

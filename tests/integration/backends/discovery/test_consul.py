@@ -1,7 +1,5 @@
 """Behavior of members when Consul, a proxy in front of it, or a member fails."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

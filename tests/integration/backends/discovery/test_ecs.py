@@ -1,7 +1,5 @@
 """The ECS provider under API failures. moto cannot emulate them, so these tests use botocore's stubs."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

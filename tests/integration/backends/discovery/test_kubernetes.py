@@ -1,7 +1,5 @@
 """The Kubernetes provider under API server failures, and its errors for a wrong role or token."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

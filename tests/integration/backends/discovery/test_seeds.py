@@ -1,7 +1,5 @@
 """Members discover each other from seed addresses, and detect departures."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

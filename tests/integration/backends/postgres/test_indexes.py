@@ -1,7 +1,5 @@
 """`find` in a PostgreSQL database that is large, or that other kinds share."""
 
-from __future__ import annotations
-
 import random
 
 import asyncpg

@@ -1,7 +1,5 @@
 """Errors in `tx.connection()` and rejected logins: which are outages, and what callers and workflows then see."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

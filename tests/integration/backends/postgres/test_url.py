@@ -1,7 +1,5 @@
 """Pasted connection strings against a real PostgreSQL with TLS and SCRAM passwords."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A change of Redis's replication ID breaks continuity only if data may have been lost."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Sentinel and Redis Cluster, with real servers that are killed, promoted and resharded under a storage."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager

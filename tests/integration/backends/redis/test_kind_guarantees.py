@@ -1,7 +1,5 @@
 """Strict and available kinds while a real Redis is frozen."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Behavior of the membership list when Redis or a member fails."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Behavior of the storage while its server is slow, frozen, restarting or down."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Redis servers that respond but reject writes. The error message differs between releases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager

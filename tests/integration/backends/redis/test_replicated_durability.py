@@ -1,7 +1,5 @@
 """`durability="replicated"`, with real primaries and replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Errors and warnings for Redis servers that are unusable or unsafe."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Iterator

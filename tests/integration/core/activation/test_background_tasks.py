@@ -1,7 +1,5 @@
 """A background task from an earlier turn has no access to the grain's current turn."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Call cycles are detected even if they pass through plain actors."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

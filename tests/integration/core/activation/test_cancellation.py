@@ -1,7 +1,5 @@
 """Methods that are cancelled with their caller, at its deadline, or by the turn timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a grain method applies a captured context, each caller still gets its own response."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Nested calls inherit the deadline of their caller."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Grains that respond after their turn: a graceful shutdown waits for them, and no call runs twice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

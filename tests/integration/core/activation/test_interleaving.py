@@ -1,7 +1,5 @@
 """Interleaving of a grain's methods, and call cycles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

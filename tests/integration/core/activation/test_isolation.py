@@ -1,7 +1,5 @@
 """A method's context changes, exits and cancellations do not affect its caller, other grains or the process."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import functools

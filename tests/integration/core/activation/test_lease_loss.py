@@ -1,7 +1,5 @@
 """Deactivation with a valid, an expired and an unconfirmed lease: which hooks run, and whether they can save."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Activation, failed activation, deactivation and reactivation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

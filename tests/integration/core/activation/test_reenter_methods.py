@@ -1,7 +1,5 @@
 """Methods that defer their response (`<method>_reenter`) while other methods of the grain run."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """Messages to a starting grain wait for its activation, and a failed activation is reported immediately."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

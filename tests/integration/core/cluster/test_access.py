@@ -1,7 +1,5 @@
 """Access policies in a cluster with real certificates."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster belongs to the event loop that it was started on."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

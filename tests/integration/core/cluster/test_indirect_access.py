@@ -1,7 +1,5 @@
 """A restricted client does not reach a grain through a job, a topic, a reply or a watch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Calls during a Redis outage, on members whose grains depend on their registration in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

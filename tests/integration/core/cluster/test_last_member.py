@@ -1,7 +1,5 @@
 """Grains of the last member can call each other during its shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A member shuts down within its budget even if its grains are stuck, and releases them to the other members."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

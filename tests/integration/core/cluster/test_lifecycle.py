@@ -1,7 +1,5 @@
 """Members that join, leave, are evicted and rejoin."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """A blocked process rejoins: the effects on its callers, and how the application is notified."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, ClassVar

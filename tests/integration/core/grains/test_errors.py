@@ -1,7 +1,5 @@
 """The error of a call names the method and the cause, for local and remote grains."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The recipes of docs/guides/recipes.md with concurrent callers, while the grain's member leaves the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Streaming methods: ordering, backpressure, and cleanup when either side stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress

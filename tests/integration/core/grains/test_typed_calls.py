@@ -1,7 +1,5 @@
 """Typed grains mean the same wherever they live: in the caller's process, in another member, and for clients."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import functools

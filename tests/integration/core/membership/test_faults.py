@@ -1,7 +1,5 @@
 """Members that are silent, blocked, badly listed or leaving, with everything real but the network."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Gossip between real members: shared values, consensus and heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

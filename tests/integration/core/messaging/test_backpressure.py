@@ -1,7 +1,5 @@
 """Calls beyond the capacity of the queues wait and arrive in order. A timeout names the queue that was full."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

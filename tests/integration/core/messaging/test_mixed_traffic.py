@@ -1,7 +1,5 @@
 """A random mix of calls, messages, failures and deactivations while a member leaves."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

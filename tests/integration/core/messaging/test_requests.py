@@ -1,7 +1,5 @@
 """Requests to grains: responses, ordering, and the outcome of a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

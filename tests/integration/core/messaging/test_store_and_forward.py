@@ -1,7 +1,5 @@
 """One-way calls while the receiver's member leaves or is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Calls and messages follow a grain that migrates to another member."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains import Cluster, Grain

@@ -1,7 +1,5 @@
 """Two versions of a kind in one cluster: compatible calls work, and incompatible calls are reported."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from contextlib import suppress

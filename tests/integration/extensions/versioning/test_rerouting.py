@@ -1,7 +1,5 @@
 """Mixed-version clusters: a call that an older member cannot decode runs on a newer member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """CA certificates without the extensions that Python requires by default."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What is specific to the grpcio transport. The conformance suite and the link tests cover the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -4,8 +4,6 @@ Peers that violate HTTP/2, stay silent or stop reading harm only themselves, on 
 The unit tests of HTTP/2 cover each rule. These tests cover the cost to a member: time, memory and other connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

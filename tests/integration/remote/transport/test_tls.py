@@ -1,7 +1,5 @@
 """Remoting with TLS: accepted peers, errors for rejected peers, and certificate renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import socket

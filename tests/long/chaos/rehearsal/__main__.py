@@ -11,8 +11,6 @@ On two cores, the slowest call during the backlog can take five seconds or more.
 call reaches its timeout of ten seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

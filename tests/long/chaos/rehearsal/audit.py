@@ -1,7 +1,5 @@
 """Compares every stored grain, run and key of the savers with what the rehearsal's events must have left."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain

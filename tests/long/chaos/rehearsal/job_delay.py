@@ -1,7 +1,5 @@
 """Measures how late jobs start during a deployment. Its grain also runs on the previous release."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

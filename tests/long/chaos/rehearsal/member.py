@@ -1,7 +1,5 @@
 """A member of the rehearsal, on the previous release or the checkout. `--store` stores the savers' data and exits."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

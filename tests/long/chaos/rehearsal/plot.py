@@ -1,7 +1,5 @@
 """Line plots above one time axis, with named spans, as a standalone SVG."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Sequence

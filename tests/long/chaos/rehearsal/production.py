@@ -1,7 +1,5 @@
 """The rehearsal's cluster, and what its operator can do: fill it, deploy code, and run commands."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The rehearsal's report: goodput, latency and memory over time, with the events marked."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

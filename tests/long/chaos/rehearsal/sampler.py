@@ -1,7 +1,5 @@
 """Sampling of a bank's memory and data size, which continues through restarts and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The savers: what happens to which of them, and the requests that make it happen."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple

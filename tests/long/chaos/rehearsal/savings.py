@@ -3,8 +3,6 @@
 The environment selects a version of the code, and the retention of the data that is to expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Grains are named by their decoded identities. Every method blocks.
 """
 
-from __future__ import annotations
-
 from urllib.parse import unquote
 
 from redis import Redis

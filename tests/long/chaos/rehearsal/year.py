@@ -28,8 +28,6 @@ Calls may fail only in the failover, with errors that allow a retry. At the end,
 audit reads the database directly, and compares every stored grain and run with what the events must have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

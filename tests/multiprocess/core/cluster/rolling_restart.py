@@ -9,8 +9,6 @@ call the same grains. Prints how many calls were answered and how many failed, p
 did.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

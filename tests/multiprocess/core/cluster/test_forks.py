@@ -1,7 +1,5 @@
 """A forked process cannot use an inherited cluster. Its own cluster either works or is rejected immediately."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

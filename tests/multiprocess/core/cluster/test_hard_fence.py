@@ -1,7 +1,5 @@
 """The hard fence: the kernel kills a member that is blocked beyond its lease, with any lookup."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The output of an application that cannot join: the line in its code, the cause and the fix."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Members as operating system processes that join, serve, leave, crash, freeze and restart."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rolling restart under continuous load."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.multiprocess.core.cluster.rolling_restart import rolling_restart

@@ -5,8 +5,6 @@ The simulated tests of membership faults assert how quickly. Here other tests lo
 delayed itself deliberately waits longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 python -m tests.multiprocess.extensions.rebalancing.distribution [--grains 3000]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

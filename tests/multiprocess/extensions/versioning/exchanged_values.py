@@ -6,8 +6,6 @@ Run with the released package, it reads one payload per line, and writes for eac
 again. With arguments, it does the same for the payloads of the messages `Joined` and `Left`.
 """
 
-from __future__ import annotations
-
 import datetime
 import sys
 import zoneinfo

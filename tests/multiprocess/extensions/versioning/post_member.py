@@ -1,7 +1,5 @@
 """A member that hosts one kind: python -m tests.multiprocess.extensions.versioning.post_member REDIS_URL KIND"""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

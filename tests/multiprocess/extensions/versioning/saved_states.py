@@ -6,8 +6,6 @@ Run with the released package, it starts a member, and for each of `VALUES` a gr
 the value. It prints which values were there already. Like `shop_member`, it uses only what 0.1.0 has documented.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import enum

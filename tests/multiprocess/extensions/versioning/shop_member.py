@@ -6,8 +6,6 @@ It uses only what README and docs of 0.1.0 show, so it is also a program that mu
 it has sold and calls the `stock`, which lives anywhere; a `ledger` is subscribed to the topic of all sales.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import dataclass, replace

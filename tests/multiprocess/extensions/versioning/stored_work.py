@@ -3,8 +3,6 @@
 An index entry, an outbox call, and retained messages. The process leaves before the call is due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Rolling upgrades from the previous release, and data that any release has stored."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -8,8 +8,6 @@ count with each acknowledgement, which must be exact. Exit code 1 when something
 On a busy machine give it a longer --window: 100,000 reminders in 100 s are a thousand calls per second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

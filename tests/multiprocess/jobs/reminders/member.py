@@ -1,7 +1,5 @@
 """A member that logs each reminder to a file: python -m tests.multiprocess.jobs.reminders.member ..."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

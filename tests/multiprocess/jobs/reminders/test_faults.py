@@ -1,7 +1,5 @@
 """Reminders while members are killed, Redis is unavailable, and for a while no member runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Members in Amazon ECS tasks, in virtual time, with a fake API whose responses are several seconds stale."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """A cluster with seed addresses reunites after a partition of any length, and after its seed restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`deactivate()` and `forget()` while a reentrant method runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Bursts of calls with idempotency keys that exceed a grain's limit of concurrent keyed calls."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

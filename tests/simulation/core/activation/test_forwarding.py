@@ -1,7 +1,5 @@
 """A forwarded message is handled by its receiver, even if another turn has already responded to it."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

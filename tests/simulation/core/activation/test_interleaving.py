@@ -1,7 +1,5 @@
 """A grain's guarantees while reentrant methods, streams and callbacks run concurrently with its turns."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Recurring timers whose ticks are due faster than their grain handles them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """If any stage of a deactivation is stuck, the next activation still gets the queued calls."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

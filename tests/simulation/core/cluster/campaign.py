@@ -4,8 +4,6 @@
 Prints a line per hundred seeds and process, a full report of the first failures, and how many there were.
 """
 
-from __future__ import annotations
-
 import sys
 
 from tests.simulation.support.campaign import Block, campaign, storms

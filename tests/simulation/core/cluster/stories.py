@@ -4,8 +4,6 @@ Each scenario injects one fault into a simulated cluster, and traces what the me
 compares the page with the current traces. Review each changed line: it is a change in the behavior of dbgrains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Each defence has a scenario that passes with it and fails without it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

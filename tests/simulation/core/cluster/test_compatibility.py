@@ -1,7 +1,5 @@
 """A process with incompatible settings fails to start and does not affect the members."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

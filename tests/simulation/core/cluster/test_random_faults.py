@@ -1,7 +1,5 @@
 """Randomized fault tests of whole clusters: no guarantee is violated, and all grains respond afterwards."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Processes that start concurrently behind a misconfigured firewall and can reach each other, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """The scenarios in docs/design/stories.md match the current behavior."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.core.cluster.stories import PAGE, SCENARIOS, section

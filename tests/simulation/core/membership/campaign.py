@@ -2,8 +2,6 @@
 `python -m tests.simulation.core.membership.campaign --seeds 20000 --jobs 2`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from tests.simulation.core.membership.random_faults import storm_of

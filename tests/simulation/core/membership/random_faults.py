@@ -1,7 +1,5 @@
 """The `Storm` of each seed: faults that make members disagree about the membership."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

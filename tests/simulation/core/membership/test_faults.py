@@ -4,8 +4,6 @@ The real membership protocol under simulated member and network faults.
 The ID of a failing test contains its seed, which replays the same run.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Randomized fault tests of membership: firewalls, wrong settings, reused IDs, and a provider that loses data."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Members that return after being silent, partitioned or blocked, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import combinations

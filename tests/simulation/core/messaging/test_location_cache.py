@@ -1,7 +1,5 @@
 """Call order when the caller's location cache is stale."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -5,8 +5,6 @@ Each call finishes in time, runs at most once, and correctly reports whether it 
 order, and an incomplete stream raises. Afterwards all grains respond immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

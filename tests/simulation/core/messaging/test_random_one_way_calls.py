@@ -9,8 +9,6 @@ Clients and grains send the calls while members join and leave gracefully:
     calls of one sender from one process        run in order, unless their receiver moves in between
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field

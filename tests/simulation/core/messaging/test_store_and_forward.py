@@ -1,7 +1,5 @@
 """Backpressure on one-way calls to a full receiver on another member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

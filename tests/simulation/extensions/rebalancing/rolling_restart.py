@@ -7,8 +7,6 @@ All grains are called again and again, by a client. Each member leaves and is re
 before. Prints what is seen two minutes after the last one has joined.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -1,7 +1,5 @@
 """Grains that always run: whole clusters in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import chain

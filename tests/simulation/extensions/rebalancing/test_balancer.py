@@ -1,7 +1,5 @@
 """Rebalancing after members join or leave, in simulated clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A member of a newer version joins, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

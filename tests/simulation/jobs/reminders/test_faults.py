@@ -1,7 +1,5 @@
 """Reminders in a simulated cluster whose members and database fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Wait queues for calls under backpressure: ordering, limits and timeout errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Actors that receive their messages in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mailbox ordering, overflow and backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

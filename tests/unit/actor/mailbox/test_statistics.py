@@ -1,7 +1,5 @@
 """Mailbox statistics: which hooks are called."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Routers: groups and pools in a system."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

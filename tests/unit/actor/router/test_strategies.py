@@ -1,7 +1,5 @@
 """Routing strategies: how they choose. `test_routers` tests routers in a system."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Long-running work is time-sliced so that it does not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

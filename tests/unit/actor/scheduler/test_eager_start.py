@@ -1,7 +1,5 @@
 """A handler behaves the same when its caller runs it inline up to its first suspension."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from typing import Any

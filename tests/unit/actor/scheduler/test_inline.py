@@ -1,7 +1,5 @@
 """`call_inline` runs a local request without yielding to the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CPU-bound turns do not starve the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Actors work with a task factory that wraps every coroutine, as error-tracking tools do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any

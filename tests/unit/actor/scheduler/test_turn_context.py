@@ -1,7 +1,5 @@
 """A turn's context variables and exceptions do not affect other code."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import decimal

@@ -1,7 +1,5 @@
 """Workers: one Task per waiting turn, and a few parked ones."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls to the HTTP API of a registry, here a small server in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

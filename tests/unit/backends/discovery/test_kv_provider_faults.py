@@ -4,8 +4,6 @@ Five processes join, stop and restart at their addresses, while some are paused,
 No member that a numbered list omits may still hold a valid lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """How members derive the membership list from the entries of a registry."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

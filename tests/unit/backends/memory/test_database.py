@@ -1,7 +1,5 @@
 """Fault injection in the in-memory database."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

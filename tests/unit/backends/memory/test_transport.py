@@ -1,7 +1,5 @@
 """Faults of the in-memory network."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Waiting for one of a few connections to PostgreSQL. The pool of the driver is a stand-in without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, get_type_hints
 

@@ -1,7 +1,5 @@
 """Parsing PostgreSQL connection strings. `tests/integration/backends/postgres/test_url.py` connects with them."""
 
-from __future__ import annotations
-
 import random
 import traceback
 from urllib.parse import unquote, urlsplit

@@ -1,7 +1,5 @@
 """The Redis keys and ACL rules in the manual match the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Lua scripts of the membership list under data loss and clock jumps, on fakeredis."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache

@@ -4,8 +4,6 @@ The conformance and integration tests check on real servers that scripts create 
 read-only, and access no key of another slot.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

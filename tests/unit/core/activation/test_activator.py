@@ -1,7 +1,5 @@
 """With a batching lookup, the activator claims each identity once and keeps its calls in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import ActivationFailedError, ActorSystem, ClusterConfig, NotHereError

@@ -1,7 +1,5 @@
 """A local call that times out or is cancelled while queued is known not to have started."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

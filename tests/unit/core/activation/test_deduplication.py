@@ -1,7 +1,5 @@
 """A call runs once per idempotency key and activation, and all duplicates get the same response."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from array import array

@@ -1,7 +1,5 @@
 """A method can still call other grains after its caller has given up, for one `request_timeout_s`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

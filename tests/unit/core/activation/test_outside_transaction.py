@@ -1,7 +1,5 @@
 """Keyed duplicates of a `@transaction` that has other decorators around it."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import wraps

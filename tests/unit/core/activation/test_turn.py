@@ -1,7 +1,5 @@
 """The record of a turn lasts exactly as long as the turn, whichever tasks and callbacks take part in it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The constructor of `Cluster` checks its arguments, and needs no event loop."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import (

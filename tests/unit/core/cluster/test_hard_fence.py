@@ -1,7 +1,5 @@
 """The hard fence's kernel timer, tested in subprocesses because it may kill them."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

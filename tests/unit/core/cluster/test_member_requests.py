@@ -1,7 +1,5 @@
 """Requests to an unresponsive member fall back to a relay."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

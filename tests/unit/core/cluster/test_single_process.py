@@ -1,7 +1,5 @@
 """A cluster of one process, which no other member can join."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Stopping a cluster while it joins aborts the start and leaks nothing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

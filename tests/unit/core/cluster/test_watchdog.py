@@ -1,7 +1,5 @@
 """The watchdog logs a blocked event loop while it is blocked, and reports it once when the loop runs again."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

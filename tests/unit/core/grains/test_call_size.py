@@ -1,7 +1,5 @@
 """The warning about a local call that no connection would carry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the arguments of typed methods are encoded, and which values a local call may share."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import inspect

@@ -1,7 +1,5 @@
 """Compatibility of a kind's contract between two processes."""
 
-from __future__ import annotations
-
 import enum
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Constructing grains with factories, dependency containers and resources."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext

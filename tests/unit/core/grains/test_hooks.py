@@ -1,7 +1,5 @@
 """Grain hooks may be synchronous. A hook that would never be called is reported at definition time."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from typing import Any

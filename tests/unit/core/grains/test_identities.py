@@ -1,7 +1,5 @@
 """An int or a UUID as an identity, and the equality of a grain with its references."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A class that does not match its .proto service is detected when its kind is created, even inside a factory."""
 
-from __future__ import annotations
-
 import functools
 import types
 from abc import abstractmethod

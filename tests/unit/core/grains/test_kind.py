@@ -1,7 +1,5 @@
 """An invalid kind is rejected when the kind or the cluster is constructed, with a suggested fix."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading paged items, with readers that may be cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncGenerator

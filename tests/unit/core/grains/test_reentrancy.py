@@ -1,7 +1,5 @@
 """Which calls of a grain may interleave with which turns."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit

@@ -1,7 +1,5 @@
 """The diagram of docs/design/membership.md, drawn from the table of states."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final

@@ -1,7 +1,5 @@
 """The bounded list of blocked members."""
 
-from __future__ import annotations
-
 from dbgrains.remote.block_list import BLOCKED_MAX, BlockedMember, BlockList
 
 

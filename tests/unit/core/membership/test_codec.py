@@ -1,7 +1,5 @@
 """Gossip serialization: round trips, forwarding of unknown data, and size limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

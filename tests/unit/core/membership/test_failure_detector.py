@@ -1,7 +1,5 @@
 """The failure detector: from a missed reply to a verdict, and how a suspicion is cleared."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

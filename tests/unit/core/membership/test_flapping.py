@@ -1,7 +1,5 @@
 """A member gets no grains at first if several predecessors at its address have failed."""
 
-from __future__ import annotations
-
 from dbgrains.core.membership.flapping import LOSSES_MIN, LOSSES_WITHIN_S, PROBATION_S, FlappingMembers
 from dbgrains.model.topology import Member
 

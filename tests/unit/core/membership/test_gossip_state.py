@@ -1,7 +1,5 @@
 """Gossip state: merging, deltas and consensus."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from hypothesis import given

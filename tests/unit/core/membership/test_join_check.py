@@ -1,7 +1,5 @@
 """Which process stops when a joining process is incompatible with its cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.core.membership.join_check import JoinCheck

@@ -1,7 +1,5 @@
 """The member list: the present members, and notices of changes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The membership view combines the provider's list with the members' gossip."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.core.membership.failure_detector import ContactHistory

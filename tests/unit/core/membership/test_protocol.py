@@ -1,7 +1,5 @@
 """One member's protocol state machine: suspicion, refutation, voting and local health."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

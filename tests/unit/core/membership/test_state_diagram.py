@@ -1,7 +1,5 @@
 """The state diagram in docs/design/membership.md matches the code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.core.membership.state_diagram import diagram

@@ -1,7 +1,5 @@
 """Fakes for tests of the dispatcher: a lookup that names members, and a remote that keeps outgoing requests."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Grains of a failed member are reactivated at a limited rate, most requested first. Others are not delayed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

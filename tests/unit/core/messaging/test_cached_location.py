@@ -1,7 +1,5 @@
 """Calls to a cached location, which may be stale."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Each stage is a function that delays a call for `HELD_S`. Half-way through, the 
 cancelled, or the connection is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Thousands of concurrent calls start in batches, in order, and within their deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The dispatcher sends no call twice without permission, and no call overtakes an earlier one during a search."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A call to an unconfirmed location is sent immediately. Later calls stay in order if the location was wrong."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The location cache is bounded, expires unused entries, and evicts those of a failed member immediately."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

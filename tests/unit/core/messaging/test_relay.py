@@ -1,7 +1,5 @@
 """Members that cannot reach each other use a third one as relay; a member that no other one reaches is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, make_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The order in which one caller's requests to one grain start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A call that may have run is retried only if it opts in, and retries always terminate."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

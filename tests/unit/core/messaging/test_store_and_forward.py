@@ -1,7 +1,5 @@
 """One-way calls that the sender buffers while the calling grain continues."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Shedding of a method that overloads other grains, in virtual time. The rankings serve `CAPACITY` calls per second."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Callers of a grain whose mailbox has a backlog of jobs, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from contextlib import asynccontextmanager

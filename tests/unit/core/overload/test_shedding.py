@@ -1,7 +1,5 @@
 """Load shedding, in virtual time. The store and the CPU each serve `CAPACITY` calls per second."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

@@ -1,7 +1,5 @@
 """The pace of the balancer: how often it scans activations that it cannot move."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

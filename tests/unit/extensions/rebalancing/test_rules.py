@@ -1,7 +1,5 @@
 """When grains are rebalanced to other members, and how many."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.extensions.rebalancing.rules import (

@@ -1,7 +1,5 @@
 """Which failures of a reminder call use an attempt."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.errors import (

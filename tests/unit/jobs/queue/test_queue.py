@@ -1,7 +1,5 @@
 """The reminder queue under load, at shutdown, and while grains change reminders that are firing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

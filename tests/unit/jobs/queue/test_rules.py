@@ -1,7 +1,5 @@
 """The state transitions of a reminder. Times are seconds after the due time, `DUE_S`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

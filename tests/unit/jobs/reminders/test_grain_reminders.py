@@ -1,7 +1,5 @@
 """Reminders as grains use them, in the memory of one process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Due times, compared with a plain search through every minute in UTC."""
 
-from __future__ import annotations
-
 import zoneinfo
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Reminders are set, cancelled and acknowledged atomically with their grain's state."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults in random order, from one seed, against a test cluster; then healing, and the question who still answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """The next step after each outcome of a claim. Retries always terminate."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Claims, lookups and releases are batched, deduplicated per identity, and safe to cancel."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The lease state machine: how timely, late and missing renewals affect a member's activations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Starting and stopping the database lookup: validation and cleanup. Clients need no database."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

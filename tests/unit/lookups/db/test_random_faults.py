@@ -1,7 +1,5 @@
 """Randomized fault test of real lookups: no identity ever has two activations with a valid lease."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -1,7 +1,5 @@
 """One scenario for each safeguard of the lease protocol, which would fail without that safeguard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

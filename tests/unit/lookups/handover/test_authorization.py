@@ -1,7 +1,5 @@
 """A report about a member's grains is accepted only from that member, and never from a client."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Requests that wait for members to agree on a view are woken in order and in batches."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains.concurrency.time_slice import TURNS_PER_STEP

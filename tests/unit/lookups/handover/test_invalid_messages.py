@@ -1,7 +1,5 @@
 """How an owner handles stale, duplicate, incomplete and malformed messages, and messages from non-members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Lookups without a database in whole clusters: join checks, rebalancing and unordered providers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

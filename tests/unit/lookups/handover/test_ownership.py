@@ -1,7 +1,5 @@
 """Each identity has one owner per view, which serves it only when no other member can."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A handover applies each chunk exactly once, despite network faults."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

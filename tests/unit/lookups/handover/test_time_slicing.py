@@ -1,7 +1,5 @@
 """The work caused by a membership change is time-sliced, so that it does not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Management requests succeed while members are dead, starting or leaving."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains import ClusterStateError

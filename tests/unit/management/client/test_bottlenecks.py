@@ -1,7 +1,5 @@
 """Finding the grain that other stuck grains are waiting for."""
 
-from __future__ import annotations
-
 from random import Random
 
 from dbgrains.management.client.bottlenecks import Bottleneck, find_bottlenecks

@@ -1,7 +1,5 @@
 """Explaining a grain's status from the members' reports."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

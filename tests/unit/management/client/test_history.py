@@ -1,7 +1,5 @@
 """The dashboard's history has one point per survey, for a limited time."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A crashed member is reported even though it is no longer in the membership list."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.management.client.events import SharedEvent, find_lost_members

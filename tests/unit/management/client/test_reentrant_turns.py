@@ -1,7 +1,5 @@
 """Long reentrant methods and streams block no call, so nothing reports them as stuck."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

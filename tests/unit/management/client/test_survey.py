@@ -1,7 +1,5 @@
 """Aggregating the responses of many members into one view."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from random import Random

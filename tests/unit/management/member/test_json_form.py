@@ -1,7 +1,5 @@
 """Any value converts to JSON. Large values are truncated, and the omission is marked."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import uuid

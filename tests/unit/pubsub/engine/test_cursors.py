@@ -1,7 +1,5 @@
 """The stored positions from which the subscribers of a persistent topic resume."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

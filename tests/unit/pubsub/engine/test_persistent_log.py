@@ -1,7 +1,5 @@
 """A persistent topic whose message log fails or loses data."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

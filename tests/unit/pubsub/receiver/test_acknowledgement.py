@@ -1,7 +1,5 @@
 """A subscriber acknowledges a message by finishing its turn or by responding."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Subscribers are notified of missed messages, and redelivered messages are deduplicated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

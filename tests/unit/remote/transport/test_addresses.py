@@ -1,7 +1,5 @@
 """Parsing addresses, and recognizing loopback hosts."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.actor.pid import PID

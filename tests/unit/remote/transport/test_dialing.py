@@ -1,7 +1,5 @@
 """Connections by host name: how long callers wait for a lookup, and which address is used."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The health status that a transport serves."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains.remote.transport.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Health

@@ -1,7 +1,5 @@
 """State values round-trip, or are rejected with the name of the offending field."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import uuid

@@ -1,7 +1,5 @@
 """Fields that only a newer version of a class has stay stored when an older version saves the value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal, TypeAliasType
 

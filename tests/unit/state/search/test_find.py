@@ -1,7 +1,5 @@
 """`find` as a list page, and the background builds of its indexes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """State indexes: value ordering, search conditions, builds and validation."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import random

@@ -1,7 +1,5 @@
 """A Redis with neither an append-only file nor a replica gets a cluster's first data only if its URL accepts that."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The slot map of a Redis Cluster: which nodes are queried, and how their replies are merged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

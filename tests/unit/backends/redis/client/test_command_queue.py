@@ -1,7 +1,5 @@
 """Command queues, with a scripted fake in place of the Redis client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The connections to Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

@@ -1,7 +1,5 @@
 """URLs of Sentinels and of a Redis Cluster."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

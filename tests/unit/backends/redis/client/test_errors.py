@@ -1,7 +1,5 @@
 """Classification of redis-py's errors."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

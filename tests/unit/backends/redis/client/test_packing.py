@@ -1,7 +1,5 @@
 """Commands are serialized to the same bytes as by redis-py."""
 
-from __future__ import annotations
-
 import pytest
 from redis.connection import Encoder, PythonRespSerializer
 from redis.exceptions import DataError

@@ -1,7 +1,5 @@
 """Refreshes run periodically and on demand, and continue after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 
 from structlog.testing import capture_logs

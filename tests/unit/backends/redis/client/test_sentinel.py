@@ -1,7 +1,5 @@
 """Choosing the primary when Sentinels disagree."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S

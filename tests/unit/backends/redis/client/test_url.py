@@ -1,7 +1,5 @@
 """Parsing and validating Redis URLs, and redacting their passwords."""
 
-from __future__ import annotations
-
 import ssl
 from inspect import signature
 

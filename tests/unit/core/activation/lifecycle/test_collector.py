@@ -1,7 +1,5 @@
 """Grains are deactivated after their idle timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

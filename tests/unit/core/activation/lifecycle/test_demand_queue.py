@@ -1,7 +1,5 @@
 """The order of delayed activations."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """`max_active` under a burst of calls."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The sides of an HTTP/2 connection, without a socket."""
 
-from __future__ import annotations
-
 import hpack
 
 from dbgrains.remote.transport.http2.connection import (

@@ -1,7 +1,5 @@
 """The rules of HTTP/2, by bytes alone: no socket, no event loop, no clock."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

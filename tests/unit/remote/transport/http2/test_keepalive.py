@@ -1,7 +1,5 @@
 """When a silent peer is pinged, and when it is declared unreachable."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest
