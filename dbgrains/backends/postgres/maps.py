@@ -27,7 +27,14 @@ SELECT name FROM dbgrains_entries WHERE cluster = $1 AND grain = $2 AND name > $
 _READ_ONE: Final = f"SELECT value FROM dbgrains_entries WHERE {_MAP} AND key = $4"
 
 _READ_MANY: Final = f"""
-SELECT wanted, (SELECT value FROM dbgrains_entries WHERE {_MAP} AND key = wanted) FROM unnest($4::bytea[]) AS wanted
+SELECT array(
+    SELECT value FROM (
+        SELECT number, value, sum(octet_length(value)) OVER earlier AS size_before
+        FROM unnest($4::bytea[]) WITH ORDINALITY AS asked (key, number)
+        LEFT JOIN LATERAL (SELECT value FROM dbgrains_entries WHERE {_MAP} AND key = asked.key OFFSET 0) AS e ON true
+        WINDOW earlier AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    ) AS page WHERE coalesce(size_before, 0) < {PAGE_BYTES} ORDER BY number
+)
 """
 
 _DROP_OLDEST: Final = f"""
@@ -56,8 +63,8 @@ class StoredMap:
         if len(keys) == 1:
             return [await self._connection.fetchval(_READ_ONE, *self._map, keys[0])]
         statement = await self._connection.prepare(_READ_MANY, name="")
-        found = {row[0]: row[1] for row in await statement.fetch(*self._map, keys)}
-        return [found[key] for key in keys]
+        values: list[bytes | None] = await statement.fetchval(*self._map, keys)
+        return values
 
     async def scan(self, key_range: KeyRange, count: int, *, backwards: bool) -> Sequence[tuple[bytes, bytes]]:
         within, bounds = _within(key_range)

@@ -60,7 +60,7 @@ class ReadBatches[T]:
         """The value of each key, or None. If no batch can serve the read, `read_alone` is called with a connection."""
         if not keys:
             return []
-        has_company = self._in_flight > 0 or len(keys) > 1
+        has_company = (self._in_flight > 0 or len(keys) > 1) and len(keys) <= KEYS_MAX
         can_batch = has_company and pinned_epoch() is None and self._states._transaction_of(grain_key) is None
         self._in_flight += 1
         try:

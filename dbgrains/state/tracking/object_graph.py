@@ -38,6 +38,7 @@ REFERENCES_MAX: Final = 20_000
 """How many references a search follows. A grain's attributes may lead to all of an application's data."""
 
 _IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID, sentinel)
+_IMMUTABLE_CLASSES: Final = frozenset(_IMMUTABLE)
 _COLLECTIONS: Final = (*CONTAINERS, bytearray)
 RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
@@ -67,7 +68,12 @@ _class_of: Final[Callable[[object], Any]] = type
 
 
 def is_mutable(value: object) -> bool:
-    return not isinstance(value, _IMMUTABLE)
+    return _is_mutable_class(_class_of(value))
+
+
+@lru_cache(maxsize=1024)
+def _is_mutable_class(cls: type) -> bool:
+    return not issubclass(cls, _IMMUTABLE)
 
 
 # --- the parts of a value ---------------------------------------------------------------------------------
@@ -315,16 +321,17 @@ def scheduled_with(variable: ContextVar[Any], values: Container[object]) -> list
 
 def is_frozen(value: object) -> bool:
     """True for a frozen container or record that contains nothing mutable, such as a default that many values share."""
-    cls: type = type(value)
-    if isinstance(value, tuple | frozenset):
-        fields: Iterable[object] = value
+    if (names := frozen_fields(_class_of(value))) is not None:
+        fields: Iterable[object] = [getattr(value, name, None) for name in names]
+    elif isinstance(value, tuple | frozenset):
+        fields = value
     elif isinstance(value, frozendict):
         fields = value.values()
-    elif (names := frozen_fields(cls)) is not None:
-        fields = [getattr(value, name, None) for name in names]
     else:
         return False
-    return all(not is_mutable(field) or is_frozen(field) for field in fields)
+    return _IMMUTABLE_CLASSES.issuperset(map(type, fields)) or all(
+        not is_mutable(field) or is_frozen(field) for field in fields
+    )
 
 
 @lru_cache(maxsize=1024)
