@@ -52,6 +52,10 @@ RETURNED_MAX: Final = 10_000
 """Limit for the requests that `lose_taken` returns in one iteration to keep them in order. More would block the
 event loop until the lease expires, so beyond this limit queued requests stay, and may overtake retried ones."""
 
+EARLY_FRAME_MIN: Final = 32
+"""A burst is written in parts of at least this size, so that the peer works on one while this process makes the next.
+The parts grow with the requests in flight, which keep the peer busy anyway."""
+
 _RECEIPT_TARGET: Final = "$nobody"
 """A target that does not exist. The peer responds with an error, which proves that it has read all earlier messages."""
 
@@ -94,6 +98,8 @@ class SendQueue:
         link sets all three."""
         self.wake_at = 0
         self.wake_bytes = 0
+        self.write_now: Callable[[], None] = no_writer
+        """Called when a part of a burst is complete. The link sets it too."""
         self._serializers = serializers
         self._message_bytes_max = serializers.message_bytes_max
         self._encode: Encoder = serializers.encode
@@ -155,7 +161,9 @@ class SendQueue:
             return request_id if request_id in self.calls else 0
         self.queue.append(delivery)
         self.bytes_waiting = size
-        if waiting == self.wake_at or size > self.wake_bytes:  # the batch that the link waits for is complete
+        if waiting >= EARLY_FRAME_MIN - 1 and 3 * waiting >= len(self.calls):  # half as many as are in flight
+            self.write_now()
+        elif waiting == self.wake_at or size > self.wake_bytes:  # the batch that the link waits for is complete
             self.wake()
         return request_id
 
