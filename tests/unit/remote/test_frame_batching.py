@@ -57,6 +57,21 @@ async def test_requests_batch_until_reply(peers: Peers):
     assert [await call.answer() for call in calls] == list(range(11))  # a response flushes the last request
 
 
+async def test_burst_leaves_in_parts_and_its_rest_does_not_wait(peers: Peers):
+    a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
+    slow = Slow(b)
+    await a.ask(b.echo(), "connects").answer()
+    before = a.remote.statistics.frames_sent
+
+    calls = slow.ask(a, range(70))
+
+    assert a.remote.statistics.frames_sent == before + 2  # before the caller has yielded
+    await until(lambda: len(slow.arrived) == 70)
+    assert slow.arrived == list(range(70))
+    slow.release()
+    assert [await call.answer() for call in calls] == list(range(70))
+
+
 async def test_new_stream_resets_pacing(peers: Peers):
     a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
     slow, echo = Slow(b), b.echo()
