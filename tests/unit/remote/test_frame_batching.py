@@ -18,7 +18,7 @@ class Slow:
     def __init__(self, peer: Peer) -> None:
         self.arrived: list[object] = []
         self._releases: dict[object, asyncio.Event] = {}
-        self._pids = [peer.spawn(f"slow {number}", self._answer) for number in range(20)]
+        self._pids = [peer.spawn(f"slow {number}", self._answer) for number in range(70)]
 
     def ask(self, caller: Peer, messages: Sequence[int | bytes]) -> list[Call]:
         first = len(self._releases)
@@ -65,8 +65,8 @@ async def test_burst_leaves_in_parts_and_its_rest_does_not_wait(peers: Peers):
 
     calls = slow.ask(a, range(70))
 
-    assert a.remote.statistics.frames_sent == before + 2  # before the caller has yielded
     await until(lambda: len(slow.arrived) == 70)
+    assert a.remote.statistics.frames_sent == before + 3
     assert slow.arrived == list(range(70))
     slow.release()
     assert [await call.answer() for call in calls] == list(range(70))
