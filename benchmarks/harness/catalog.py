@@ -14,7 +14,7 @@ ROOT: Final = Path(__file__).parents[2]
 SUBJECTS: Final = {
     "calls": (
         "local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "members",
-        "overload", "features",
+        "overload", "features", "features_on_redis",
     ),
     "http": ("gateway", "durable_http", "transfers", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
