@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.losses import runs_own_code
@@ -277,6 +278,8 @@ class _Source:
         return self._call(schema, name, lambda: self._fields(schema["cls"], schema["schema"]["fields"]))
 
     def _record(self, node: Record, name: str) -> list[str]:
+        if node.is_dict and not node.stored_names and METADATA.isdisjoint(node.names):
+            return self._call(node, name, lambda: self._items(node))
         return self._call(node, name, lambda: self._attributes(node)) if _is_plain_record(node) else _FAIL
 
     def _call(self, described: object, name: str, body: Callable[[], list[str] | None]) -> list[str]:
@@ -299,6 +302,16 @@ class _Source:
             key = self._constant(field.name)
             slot = f"value.{field.name}" if is_plain_name(field.name) else f"getattr(value, {key})"
             lines += [f"part = values[{key}]" if has_dict else f"part = {slot}", *check]
+        return lines
+
+    def _items(self, node: Record) -> list[str] | None:
+        lines = _require(f"type(value) is dict and {self._constant(frozenset(node.names))}.issuperset(value)")
+        for field in node.fields:
+            if (check := self.lines(_schema_of(field.node), "part")) == _FAIL:
+                return None
+            key = self._constant(field.name)
+            item = [f"part = value[{key}]", *check]
+            lines += item if node.is_required(field.name) else [f"if {key} in value:", *_indented(item)]
         return lines
 
     def _fields(self, cls: type, fields: Mapping[str, _Schema]) -> list[str] | None:
@@ -348,12 +361,13 @@ def _is_plain_record(node: Record) -> bool:
 
 
 def _has_simple_zone(value: datetime.datetime) -> bool:
-    """True for a naive time, and for a fixed offset of whole minutes."""
+    """True for a naive time, and for an offset of whole minutes that is fixed or comes from an installed zone."""
     zone = value.tzinfo
     if zone is None:
         return True
     is_fixed = type(zone) is datetime.timezone or api.is_parsed_zone(zone)
-    offset = zone.utcoffset(value) if is_fixed else None
+    is_installed = type(zone) is ZoneInfo and bool(zone.key) and zone is ZoneInfo(zone.key)
+    offset = zone.utcoffset(value) if is_fixed or is_installed else None
     return offset is not None and not (offset.seconds % 60 or offset.microseconds)
 
 

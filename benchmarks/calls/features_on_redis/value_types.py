@@ -32,7 +32,7 @@ class Patch(BaseModel):
     """May omit its title."""
 
     id: int
-    title: str | MISSING = MISSING  # type: ignore[valid-type]
+    title: str | MISSING = MISSING
 
 
 class Lines(BaseModel):

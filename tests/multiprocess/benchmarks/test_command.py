@@ -34,6 +34,7 @@ ROWS = {
     "long_workflows": 2,
     "outbox": 5,
     "features": 14,
+    "features_on_redis": 28,
 }
 FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2, "pubsub": 0, "producer": 0, "members": 0}
 """How many rows have one, where that isn't all."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from functools import reduce
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NotRequired, ReadOnly, Required, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -145,12 +145,25 @@ def random_dataclass(rng, depth):
     types = {name: random_field(rng, depth) for name in rng.sample(["a", "b", "_c"], rng.randint(1, 3))}
     fields = [(name, one[0]) for name, one in types.items()]
     if rng.random() < 0.3:
+        return random_typed_dict(rng, types)
+    if rng.random() < 0.3:
         cls = msgspec.defstruct("Record", fields, array_like=rng.random() < 0.3)
         subclass = msgspec.defstruct("Sub", [("more", int, 1)], bases=(cls,))
     else:
         cls = make_dataclass("Record", fields, slots=rng.random() < 0.3)
         subclass = make_dataclass("Sub", [("more", int, 1)], bases=(cls,))
     return cls, lambda: (subclass if rng.random() < 0.05 else cls)(*(make() for _, make in types.values()))
+
+
+def random_typed_dict(rng, types):
+    items = {name: rng.choice([Required, NotRequired, ReadOnly])[annotation] for name, (annotation, _) in types.items()}
+    options = rng.choice([{}, {"closed": True}, {"extra_items": int}])
+
+    def make():
+        value = {name: types[name][1]() for name in rng.sample(list(types), len(types)) if rng.random() < 0.95}
+        return value | {"more": "a"} if rng.random() < 0.05 else value
+
+    return TypedDict("Record", items, **options), make
 
 
 def random_field(rng, depth):
@@ -208,6 +221,20 @@ def test_ordinary_dataclass_needs_no_trial():
     items = [Item("a", Size.SMALL, ["b"]), Item("c")]
 
     assert StateCodec("state", list[Item]).encode_and_load(items)[1] is items
+
+
+def test_typed_dict_with_a_zoned_time_needs_no_trial():
+    class Meeting(TypedDict, closed=True):
+        at: ReadOnly[dt.datetime]
+        room: NotRequired[str]
+
+    codec = StateCodec("state", Meeting)
+    meeting = {"at": dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Rome"))}
+
+    payload, loaded = codec.encode_and_load(meeting)
+
+    assert loaded is meeting
+    assert repr(codec.decode(payload)) == repr(meeting)
 
 
 def test_dataclass_that_loads_differently_gets_the_trial():
