@@ -65,6 +65,7 @@ _OPTIONS: Final = {
     "definition-ref": {"schema_ref"},
     "default": {"schema", "default", "default_factory", "default_factory_takes_data", "copy_default"},
     "nullable": {"schema"},
+    "missing-sentinel": {"schema"},
     "union": {"choices"},
     "tagged-union": {"choices", "discriminator", "from_attributes"},
     "list": {"items_schema", "min_length", "max_length"},
@@ -199,6 +200,12 @@ class _Source:
                 return self.lines(schema["schema"], name)
             case "definition-ref":
                 return self.lines(self._definitions[schema["schema_ref"]], name)
+            case "default" if type(schema.get("default")) is sentinel:
+                # The writer omits the field, and the reader restores it.
+                omitted = self._constant(schema["default"])
+                return [f"if {name} is not {omitted}:", *_indented(self.lines(schema["schema"], name))]
+            case "missing-sentinel":
+                return self.lines(schema["schema"], name) if "schema" in schema else _FAIL
             case "default":  # a state writes its defaults, so they are validated like other values
                 return self.lines(schema["schema"], name)
             case "nullable":

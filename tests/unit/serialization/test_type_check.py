@@ -286,6 +286,21 @@ def test_ordinary_model_needs_no_trial():
     assert StateCodec("state", Order).encode_and_load(order)[1] is order
 
 
+def test_model_with_a_missing_field_needs_no_trial():
+    class Patch(BaseModel):
+        title: str | pydantic.MISSING = pydantic.MISSING
+
+    codec, patches = StateCodec("state", list[Patch]), [Patch(), Patch(title="new")]
+
+    payload, loaded = codec.encode_and_load(patches)
+
+    assert loaded is patches
+    assert codec.decode(payload) == patches
+    patches[0].title = 5
+    with pytest.raises(TypeError):
+        codec.encode(patches)
+
+
 class Words(BaseModel):
     kind: Literal["words"] = "words"
     content: str
