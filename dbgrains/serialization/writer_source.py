@@ -20,14 +20,15 @@ from dbgrains.serialization.times import with_offset, with_zone
 
 ABSENT: Final[Any] = msgspec.UNSET
 
+_TIME_NAMES: Final = {"datetime": datetime.datetime, "UTC": datetime.UTC, "ZERO": datetime.timedelta()}
+
 
 class WriterSource:
     """The body of a function of `value`. It reads each field into the variable `part`, and fills the dict `plain`."""
 
     def __init__(self, **scope: object) -> None:
         self._lines: list[str] = []
-        self._scope: dict[str, Any] = {"ABSENT": ABSENT, "put": put, "datetime": datetime.datetime, "UTC": datetime.UTC}
-        self._scope.update(scope)
+        self._scope: dict[str, Any] = {"ABSENT": ABSENT, "put": put, **_TIME_NAMES, **scope}
 
     def add(self, *lines: str) -> None:
         self._lines += lines
@@ -46,7 +47,8 @@ class WriterSource:
             return f"None if part is None else {self.written(node.members[0])}"
         call = f"{self.constant(node)}.writer(part)"  # looked up late, because a class may contain itself
         if isinstance(node, Leaf) and node.write in (with_zone, with_offset):
-            is_simple = "part.tzinfo is UTC or part.tzinfo is None and not part.fold"
+            is_like_utc = "zone.utcoffset(None) == zone.utcoffset(part) == ZERO"  # pydantic parses `Z` to its own class
+            is_simple = f"(zone := part.tzinfo) is UTC or (not part.fold if zone is None else {is_like_utc})"
             return f"part if type(part) is datetime and ({is_simple}) else {call}"
         return call
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import zoneinfo
-from datetime import UTC, datetime, time, timedelta, timezone
+from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Annotated, Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -90,6 +90,30 @@ def test_zone_is_kept(annotation, value):
     codec = AnnotationCodec(annotation)
 
     assert repr(codec.decode(codec.pack(value))) == repr(value)
+
+
+class SummerTime(tzinfo):
+    """Returns its standard offset if it gets no date, as in the examples of Python's manual."""
+
+    def utcoffset(self, dt):
+        return timedelta(hours=dt is not None and dt.month == 7)
+
+
+@pytest.mark.parametrize(
+    "at",
+    [
+        pydantic.TypeAdapter(datetime).validate_python("2027-07-01T09:00:00Z"),
+        pydantic.TypeAdapter(datetime).validate_python("2027-07-01T09:00:00+02:00"),
+        datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/London")),
+        datetime(2027, 7, 1, tzinfo=ZoneInfo("UTC")),
+        datetime(2027, 7, 1, tzinfo=SummerTime()),
+    ],
+    ids=["parsed UTC", "parsed offset", "zone without offset", "UTC by name", "custom zone"],
+)
+def test_field_is_written_like_a_bare_time(at):
+    cls, value = in_model(datetime, at)
+
+    assert AnnotationCodec(cls).pack(value) == AnnotationCodec(dict[str, datetime]).pack({"at": at})
 
 
 def test_post_init_sees_the_zone():
