@@ -20,6 +20,7 @@ from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
+from dbgrains.serialization.losses import has_untyped
 from dbgrains.serialization.nesting import DEPTH_MAX, PAST_THE_LIMIT, TOO_DEEP, is_json_deeper, is_past_the_limit
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.protobuf_input import check_json
@@ -83,6 +84,8 @@ class TypedJson:
         self.method = method
         self.parameters: Sequence[Parameter] = method.arguments.parameters
         self._readers = {parameter.name: json_reader(parameter.annotation) for parameter in self.parameters}
+        self._has_untyped = any(has_untyped(node_of(parameter.annotation)) for parameter in self.parameters)
+        """Only untyped positions have a limit on their depth."""
         result = method.result
         self._result = node_of(result.annotation if isinstance(result, TypedValue) else Any, is_web=True)
         self._transcode = json_transcoder(node_of(result.annotation)) if isinstance(result, TypedValue) else None
@@ -127,7 +130,7 @@ class TypedJson:
     def _decode(self, arguments: bytes) -> list[object]:
         """The arguments in parameter order. An omitted argument is represented by its `Parameter`."""
         raw_arguments = self._decoder.decode(arguments)
-        is_deep = is_json_deeper(arguments, DEPTH_MAX + 1)  # one level is the object of the arguments
+        is_deep = self._has_untyped and is_json_deeper(arguments, DEPTH_MAX + 1)  # one level holds the arguments
         values = []
         for parameter in self.parameters:
             raw = getattr(raw_arguments, parameter.name)
@@ -144,6 +147,8 @@ class TypedJson:
         return _result_as_json(self.method, value, self._result)
 
     def transcode(self, reply: Any) -> bytes | None:
+        if type(reply) in self.method.bare_results:
+            return self.encode_response(reply)
         is_encoded = type(reply) is self.method.bytes_reply
         return self._transcode(reply.payload) if self._transcode is not None and is_encoded else None
 
