@@ -443,6 +443,43 @@ async def test_disconnect_cancels_method_and_frees_slot():
         assert await call_directly(app, "/waiter/a/ping", messages) == 200
 
 
+@pytest.mark.parametrize("limit", ["calls_max", "calls_per_caller_max"])
+async def test_burst_of_calls_that_never_suspend_stays_within_limits(limit: str):
+    started, released = asyncio.Event(), asyncio.Event()
+
+    class Door(Grain):
+        async def wait(self) -> None:
+            started.set()
+            await released.wait()
+
+        async def knock(self) -> None: ...
+
+    def post(path: str) -> asyncio.Task[int]:
+        messages: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        messages.put_nowait({"type": "http.request"})
+        return asyncio.create_task(call_directly(app, path, messages))
+
+    async with Cluster("shop", kinds=[Door]) as cluster:
+        limits: dict[str, Any] = {limit: 10}
+        app = gateway(cluster, kinds=[Door], **limits)
+        assert await post("/door/b/knock") == 200
+        waiting = post("/door/a/wait")
+        await until(started.is_set)
+
+        statuses = await asyncio.gather(*(post("/door/b/knock") for _ in range(30)))
+
+        released.set()
+        assert {*statuses, await waiting} == {200}
+
+
+async def test_first_of_repeated_headers_applies():
+    async with served() as client:
+        first = await client.post("/shop/x/count", headers={"idempotency-key": "a"})
+        second = await client.post("/shop/x/count", headers=[("idempotency-key", "a"), ("idempotency-key", "b")])
+
+    assert first.json() == second.json() == 1
+
+
 async def test_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.asgi.gateway_app.BODY_S", 0.01)
     messages: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
