@@ -208,7 +208,7 @@ class RedisStateRecords(RedisStorageBase):
         """Return the script name, keys and arguments for a write.
 
         The script reads both lists front to back, so the sections must stay in this order: the fence, reminders,
-        values, maps, index entries. The headers of `write.lua` and `forget.lua` specify each section.
+        values, maps, index entries. The headers of `_write.lua` and `_forget.lua` specify each section.
         """
         names = self._keys[shard]
         keys: list[str | bytes] = [names.record(key), names.state(key)]

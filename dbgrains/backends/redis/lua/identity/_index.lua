@@ -3,7 +3,7 @@
 --
 -- A state in an older format may have 'v', the version of its unnamed value, and 'x', the 'v' at which
 -- the indexes were last written. A single-value write changed 'v' without 'w', so if the two differ, the state is
--- treated as not indexed. write.lua deletes both.
+-- treated as not indexed. _write.lua deletes both.
 
 -- Strip the index versions from a write ID.
 local function plain_id(id)
@@ -29,15 +29,15 @@ local function index_value(state, entries, name, value)
   end
 end
 
--- Update a grain's index entries. ARGV from `at`: the number of new values, the name and value of each, the number of
+-- Update a grain's index entries. `args` from `at`: the number of new values, the name and value of each, the number of
 -- removals, the name of each.
-local function change_indexes(state, entries, at)
-  local last = at + 2 * tonumber(ARGV[at])
+local function change_indexes(state, entries, args, at)
+  local last = at + 2 * tonumber(args[at])
   for i = at + 1, last, 2 do
-    index_value(state, entries, ARGV[i], ARGV[i + 1])
+    index_value(state, entries, args[i], args[i + 1])
   end
-  for i = last + 2, last + 1 + tonumber(ARGV[last + 1]) do
-    index_value(state, entries, ARGV[i], false)
+  for i = last + 2, last + 1 + tonumber(args[last + 1]) do
+    index_value(state, entries, args[i], false)
   end
   local unnamed = redis.call('HGET', state, 'v')
   if unnamed then

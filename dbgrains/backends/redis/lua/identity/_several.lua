@@ -1,6 +1,10 @@
 -- The two phases of write_several.lua, which describes KEYS and ARGV.
-local function check(KEYS, ARGV)
-  -- @include _writer.lua
+-- @include _writer.lua
+-- @include _write.lua
+-- @include _forget.lua
+
+local function check(own_keys, own_args)
+  begin_write(own_keys, own_args)
   local version, reply = check_writer()
   if not version then
     return reply
@@ -9,13 +13,7 @@ local function check(KEYS, ARGV)
   end
 end
 
-local apply = { check = function() end }
-function apply.write(KEYS, ARGV)
-  -- @include write.lua
-end
-function apply.forget(KEYS, ARGV)
-  -- @include forget.lua
-end
+local apply = { check = function() end, write = write, forget = forget }
 
 local function slice(all, first, count) -- `unpack` is limited to 8,000 values
   local part = {}
@@ -27,10 +25,9 @@ end
 
 -- Returns the parts to apply, or nil and the reply to send. It changes nothing.
 local function check_all(KEYS, ARGV)
-  local parts, key, at = {}, 1, 1
-  while at <= #ARGV do
-    local keys, arguments = slice(KEYS, key, tonumber(ARGV[at + 1])), slice(ARGV, at + 3, tonumber(ARGV[at + 2]))
-    local reply = check(keys, arguments)
+  local parts, key, first = {}, 1, 1
+  while first <= #ARGV do
+    local reply = check(slice(KEYS, key, tonumber(ARGV[first + 1])), slice(ARGV, first + 3, tonumber(ARGV[first + 2])))
     if reply and reply[1] ~= 'OK' then
       return nil, { #parts, reply[1], reply[2] }
     elseif reply then -- a retry: the first reply was lost
@@ -40,8 +37,8 @@ local function check_all(KEYS, ARGV)
     for i = 3, #keys do
       redis.call(string.find(keys[i], '^[^}]*}:[OXQF]') and 'ZSCORE' or 'HGET', keys[i], '')
     end
-    parts[#parts + 1] = { ARGV[at], keys, arguments }
-    key, at = key + #keys, at + 3 + #arguments
+    parts[#parts + 1] = { ARGV[first], keys, args }
+    key, first = key + #keys, first + 3 + #args
   end
   return parts
 end
