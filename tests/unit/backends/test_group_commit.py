@@ -1,6 +1,7 @@
 """GroupCommit: batching, limits, cancellation and errors. Its namesake in tests/conformance uses databases."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -133,3 +134,24 @@ async def test_excess_writes_are_rejected_as_unsent(monkeypatch):
     assert isinstance(error, StorageUnavailableError)
     assert not error.was_sent
     assert await database.write(4) == 8
+
+
+@pytest.mark.parametrize(("is_busy", "batches"), [(True, [[0], [1, 2]]), (False, [[0], [1], [2]])])
+async def test_small_batch_lingers_only_while_another_is_in_flight(monkeypatch, is_busy, batches):
+    monkeypatch.setattr(group_commit, "LINGER_MAX_S", math.inf)
+    database = Database()
+    database.replying.clear()
+    first = database.write(0)
+    await until(lambda: database.batches)
+    if not is_busy:
+        database.replying.set()
+        await first
+
+    second = database.write(1)
+    for _ in range(8):
+        await asyncio.sleep(0)
+    third = database.write(2)
+    database.replying.set()
+
+    assert await asyncio.gather(first, second, third) == [0, 2, 4]
+    assert database.batches == batches
