@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 lazy from asyncpg import Record
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
+from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT
 from dbgrains.backends.postgres.write_statement import IS_UNCHANGED
 from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.interfaces.state_index import split_write_id
@@ -38,9 +39,9 @@ UNION ALL SELECT name, NULL FROM maps WHERE name IS NOT NULL
 """
 """The values of a grain, and a row without a value for each of its maps. Each map costs one index probe."""
 
-_OPEN_BATCH: Final = f"""
-WITH asked (grain, token) AS (
-    SELECT * FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[]))
+_RAISE_TOKENS: Final = f"""
+asked (grain, token) AS (
+    SELECT * FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[])) WHERE {PLAN_IS_CURRENT}
 ), opened AS (
     INSERT INTO dbgrains_grains AS known (cluster, grain, token) SELECT $1, * FROM asked
     WHERE (
@@ -50,12 +51,14 @@ WITH asked (grain, token) AS (
     )
     ON CONFLICT (cluster, grain) DO UPDATE SET token = greatest(known.token, excluded.token) WHERE {IS_UNCHANGED}
     RETURNING grain, token, version, write_id
-)
+)"""
+
+_OPEN_BATCH: Final = f"""
 SELECT * FROM opened LEFT JOIN LATERAL ({GET_VALUES.replace("$2", "opened.grain")}) AS stored ON version > 0
 UNION ALL SELECT grain, 0, 0, '', NULL, NULL FROM asked
 WHERE (SELECT true FROM dbgrains_grains WHERE cluster = $1 AND grain = asked.grain) IS NULL
 """
-"""`_RAISE_TOKEN` and `GET_VALUES` for several grains. It omits those that are large, or are being written."""
+"""After `_RAISE_TOKENS`, this is `GET_VALUES` for several grains. It omits those that are large or being written."""
 
 
 class Opened(NamedTuple):
@@ -96,10 +99,7 @@ class Opener:
             asked = batch.seal()
             tokens = dict(sorted(asked))  # the highest for each grain
             arguments = self._database.cluster, list(tokens), list(tokens.values())
-            if len(tokens) > 1:  # planned each time: a plan for a small table would scan it once per grain
-                rows = await (await connection.prepare(_OPEN_BATCH, name="")).fetch(*arguments)
-            else:
-                rows = await connection.fetch(_OPEN_BATCH, *arguments)
+            rows = await self._database._plan_guard.fetch(connection, _OPEN_BATCH, arguments, steps=[_RAISE_TOKENS])
         by_grain: dict[str, list[Record]] = defaultdict(list)
         for row in rows:
             by_grain[row["grain"]].append(row)

@@ -45,11 +45,12 @@ class PlanGuard:
         rows = await self._run(connection, steps, f"ARRAY({query}) FROM sizes", arguments)
         return rows[0][1]
 
-    async def fetch(self, connection: Connection, query: str, arguments: Sequence[object]) -> Sequence[Record]:
-        """Return the rows of `query`, or one row of NULLs if it has none."""
-        return await self._run(
-            connection, f"result AS ({query})", "result.* FROM sizes LEFT JOIN result ON true", arguments
-        )
+    async def fetch(
+        self, connection: Connection, query: str, arguments: Sequence[object], *, steps: Sequence[str] = ()
+    ) -> Sequence[Record]:
+        """Return the rows of `WITH steps query`, or one row of NULLs if it has none."""
+        all_steps = ", ".join([*steps, f"result AS ({query})"])
+        return await self._run(connection, all_steps, "result.* FROM sizes LEFT JOIN result ON true", arguments)
 
     async def _run(
         self, connection: Connection, steps: str, output: str, arguments: Sequence[object]
