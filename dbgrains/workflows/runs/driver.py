@@ -223,6 +223,11 @@ class Driver:
         return bool(self._attempts) and self._store.record.ending is None
 
     @property
+    def is_finished(self) -> bool:
+        """True if the run has ended, and no step that `terminate` has cancelled is left to wait for."""
+        return self._store.record.ending is not None and not self._attempts
+
+    @property
     def delay(self) -> str:
         """A description of the oldest step call that is being resent. Empty if there is none."""
         return self._attempts.delay
@@ -333,7 +338,7 @@ class Driver:
         """
         store = self._store
         try:
-            at_us = max(await latest_us(store.reminders.store, store.name.key_form), store.now_us)
+            at_us = max(await latest_us(store.reminders.store, store.key_form), store.now_us)
         except DbgrainsError:  # the results of steps must not be lost, so leave it to the write to wait for the store
             return store.now_us
         timer_us = None if self._execution is None else self._execution.loop.next_timer_us

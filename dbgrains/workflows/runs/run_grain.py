@@ -71,7 +71,7 @@ class RunGrain(StoredRun):
         self._retention = Retention(self._store, partial(_status_of, self._cell))
 
     async def on_stopping(self) -> None:
-        if hasattr(self, "_driver"):  # the activation may have failed
+        if hasattr(self, "_driver") and not self._driver.is_finished:  # the activation may have failed
             await self._driver.drain()
             if self._store.record.state == "running":
                 with suppress(DbgrainsError, InvalidValue):  # the job is due soon anyway

@@ -150,6 +150,7 @@ class RunStore:
         self.session, self._loaded = session, loaded
         context = session.context
         self.name = RunName(context.kind, context.identity)
+        self.key_form = self.name.key_form
         self.reminders = REMINDERS.for_system(context.system)
         self.epochs = Epochs(self.reminders.store)
         self._values: dict[str, bytes | None] = dict(loaded.values)
@@ -162,8 +163,8 @@ class RunStore:
         """True if this activation has replaced the run's job since `RunGrain.advance` last checked."""
         self.deactivate_at_us: int | None = None
         """The time from which this activation must serve no request, because its write lets a queue delete the run."""
-        self._advance = StoredCall(self.name.key_form, "advance")
-        self._activate_queue = partial(self.reminders.waker.wake_if_inactive, self._advance.grain)
+        self._advance = StoredCall(self.key_form, "advance")
+        self._activate_queue = partial(self.reminders.waker.wake_if_inactive, self.key_form)
 
     @property
     def now_us(self) -> int:
@@ -283,7 +284,7 @@ class RunStore:
                         raise
 
     def _wake_queue(self) -> None:
-        self.reminders.waker.wake_now(self._advance.grain)
+        self.reminders.waker.wake_now(self.key_form)
 
     def _jobs_to_unwatch(self, watches: Sequence[tuple[str, str]]) -> dict[str, ReminderWrite]:
         """The jobs that notify other runs that this one no longer awaits them."""
