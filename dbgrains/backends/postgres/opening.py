@@ -4,7 +4,7 @@ No row is created for a grain without state, because untrusted clients can reque
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 lazy from asyncpg import Record
@@ -68,18 +68,20 @@ class Opened(NamedTuple):
 
 
 class Opener:
-    """Opens the grains of a store, in batches if possible."""
+    """Opens the grains of a store, in batches if possible. `is_writing` returns True while writes are in flight."""
 
-    def __init__(self, database: ClusterDatabase) -> None:
+    def __init__(self, database: ClusterDatabase, is_writing: Callable[[], bool]) -> None:
         self._database = database
         self._pool = database.pool
-        self._group: GroupCommit[tuple[str, int], Opened] = GroupCommit("postgres", self._open_batch)
+        self._is_writing = is_writing
+        self._group = GroupCommit[tuple[str, int], Opened]("postgres", self._open_batch, is_busy=is_writing)
         self._in_flight = 0
-        """Opens without a result. The first does not start a batch, which would only delay it."""
+        """Opens without a result. On an idle store the first starts no batch, which would only delay it."""
 
     async def open(self, grain: str, token: int) -> Opened:
         """Wait for an older activation's write in progress, and fence its later writes."""
-        can_batch = self._in_flight > 0 and self._pool.reads_committed and pinned_epoch() is None
+        is_busy = self._in_flight > 0 or self._is_writing()
+        can_batch = is_busy and self._pool.reads_committed and pinned_epoch() is None
         self._in_flight += 1
         try:
             opened = await self._group.write((grain, token), values=1, size=0) if can_batch else None

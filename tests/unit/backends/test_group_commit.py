@@ -14,13 +14,13 @@ from tests.support.waiting import until
 class Database:
     """Doubles each number. A batch is sealed when `connected` is set, and answered when `replying` is."""
 
-    def __init__(self):
+    def __init__(self, **options):
         self.batches = []
         self.connected, self.replying = asyncio.Event(), asyncio.Event()
         self.connected.set()
         self.replying.set()
         self.error = None
-        self.group = GroupCommit("test", self.send)
+        self.group = GroupCommit("test", self.send, **options)
 
     async def send(self, batch):
         await self.connected.wait()
@@ -155,3 +155,15 @@ async def test_small_batch_lingers_only_while_another_is_in_flight(monkeypatch, 
 
     assert await asyncio.gather(first, second, third) == [0, 2, 4]
     assert database.batches == batches
+
+
+async def test_small_batch_lingers_while_its_store_is_busy(monkeypatch):
+    monkeypatch.setattr(group_commit, "LINGER_MAX_S", math.inf)
+    database = Database(is_busy=lambda: True)
+
+    first = database.write(1)
+    for _ in range(8):
+        await asyncio.sleep(0)
+    await asyncio.gather(first, database.write(2))
+
+    assert database.batches == [[1, 2]]
