@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import batched
 
 import pytest
 
@@ -14,6 +15,7 @@ pytestmark = pytest.mark.slow
 COUNT = 150
 
 ERROR = re.compile(r"'\w+Error'")
+NOT_DECODED = re.compile(r"'TypeError'\)$")
 
 
 def outcomes_in(tree, module, *arguments):
@@ -31,9 +33,14 @@ def test_random_values_keep_their_bytes_and_digests(version, seed, tmp_path):
 
     current = outcomes_in(ROOT, "random_values", seed, COUNT)
 
-    for before, now in zip(released, current, strict=True):
-        has_become_encodable = ERROR.fullmatch(before) and not ERROR.fullmatch(now)
-        assert now == before or has_become_encodable or now == "'Refused'"
+    for lines in batched(zip(released, current, strict=True), len(released) // COUNT, strict=True):
+        if readable := [(old, now) for old, now in lines if NOT_DECODED.search(old) and not NOT_DECODED.search(now)]:
+            # The release failed each call with this value, so only its bytes can be stored.
+            assert all(now.startswith(NOT_DECODED.sub("", old)) or now == "'Refused'" for old, now in readable)
+            continue
+        for before, now in lines:
+            has_become_encodable = ERROR.fullmatch(before) and not ERROR.fullmatch(now)
+            assert now == before or has_become_encodable or now == "'Refused'"
     assert current.count("'Refused'") < len(current) / 10
     assert sum("Error" not in line for line in released) > len(released) / 2
 

@@ -231,3 +231,10 @@ async def test_a_class_variable_for_type_checkers_does_not_drop_the_attributes_o
             await cluster.grain(Desk, "a").order()
 
     assert raised.value.line == Line(["a"])
+
+
+def test_typed_dict_may_have_keys_that_are_no_identifiers():
+    headers = TypedDict("headers", {"content-type": ReadOnly[str]})
+    codec = StateCodec("state", headers)
+
+    assert codec.decode(codec.encode({"content-type": "text/plain"})) == {"content-type": "text/plain"}
