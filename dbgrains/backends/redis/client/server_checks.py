@@ -55,7 +55,14 @@ async def check_server(client: RedisClient, *, allow_eviction: bool, reads_only:
     info = await server_info(client)
     client.has_logged_in = True
     if info is None:
-        log.warning("redis does not show its INFO: version, role and eviction are not checked", server=where)
+        advice = (
+            "allow INFO for this user. A Redis with neither an append-only file nor a replica loses data in a crash"
+        )
+        log.warning(
+            "redis does not show its INFO: version, role, eviction and persistence are not checked",
+            server=where,
+            help=advice,
+        )
         return
     client.version = _check_version(info, where)
     _check_role(info, client)
