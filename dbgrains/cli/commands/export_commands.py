@@ -88,6 +88,12 @@ def export(
         if found.topics:
             say(f"The file also has {counted(found.topics, 'topic')}.")
         _say_names("Skipped, because they kept changing", found.changing)
+    _say_names(
+        "Exported without their idempotency keys, because they changed. After an import, a retry of an earlier call "
+        "runs again",
+        found.without_keys,
+        stderr=True,
+    )
     _say_names('Exported with "errors", because a value does not load', found.invalid, stderr=True)
     _say_names('Exported whole, but with "readable" shortened to fit a line', found.shortened, stderr=True)
     if not is_snapshot:

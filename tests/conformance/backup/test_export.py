@@ -295,6 +295,31 @@ async def test_includes_stateless_grain_with_busy_reminders(tmp_path: Path, valk
         assert await exported(place, path, name) == Exported(grains=1)
 
 
+class Till(Grain, transactional=True):
+    total = State(int, default=0)
+
+    async def add(self) -> None:
+        self.total.value += 1
+
+
+@pytest.mark.parametrize(("changes", "without_keys"), [(0, []), (2, ["till/busy"])])
+async def test_names_busy_grain_that_lacks_its_keys(tmp_path, valkey, name, changes, without_keys):
+    async with Cluster(name, kinds=[Till], redis=valkey.url) as cluster:
+        for number in range(200):
+            await cluster.grain(Till, "busy", idempotency_key=str(number)).add()
+        place, left = redis_place(name, valkey.url), iter(range(changes))
+        of_grain = place.reminders.of_grain
+
+        async def change_before(grain):
+            if next(left, None) is not None:
+                await cluster.grain(Till, "busy").add()
+            return await of_grain(grain)
+
+        place.reminders.of_grain = change_before
+
+        assert await exported(place, tmp_path / "tills.jsonl", name) == Exported(grains=1, without_keys=without_keys)
+
+
 @pytest.mark.slow
 async def test_postgres_batches_small_grains(tmp_path, postgres):
     name = f"pages-{uuid.uuid4().hex[:8]}"
