@@ -51,7 +51,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, is_abandoned, turn_not_reached
 from dbgrains.actor.reply import FencedReply, UnfencedReply
 from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
-from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.actor.scheduler.workers import WORKER_NAME, Waiting
 from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable
 from dbgrains.errors import NoReplyError, RequestError
 from dbgrains.errors.failure_text import failure_fields
@@ -345,6 +345,10 @@ class TurnCell(Cell):
         return bool(box) or (self._rare is not None and bool(self._rare.urgent))
 
     # --- turns on a worker ----------------------------------------------------------------------------------
+
+    @property
+    def task_name(self) -> str:
+        return WORKER_NAME
 
     def drain(self) -> Waiting | None:
         """Run queued work on a worker: lifecycle steps first, then at most `throughput` turns.

@@ -24,6 +24,8 @@ from dbgrains.concurrency.tasks import is_cancelled, new_task
 from dbgrains.concurrency.time_slice import SLICE_S, TURNS_PER_STEP
 from dbgrains.util.clock import CoarseClock
 
+WORKER_NAME: Final = "dbgrains worker"
+
 PARKED_MAX: Final = 1024
 """Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""
 
@@ -52,6 +54,11 @@ type Waiting = Awaitable[object]
 
 class Runnable(Protocol):
     """What a worker runs: a cell, or an interleaved turn."""
+
+    @property
+    def task_name(self) -> str:
+        """The name of the worker while it awaits a turn. `python -m asyncio ps` cannot see the turn's own frames."""
+        ...
 
     def drain(self) -> Waiting | None:
         """Run turns until none is left, the cell has used its share, or a turn waits. Returns the waiting turn."""
@@ -86,7 +93,7 @@ class Worker:
         # An inline turn may be cancelled before this task's first step, and a coroutine that has not started cannot
         # catch anything. So advance `_work` into its `try` block, where a `sleep(0)` stops it.
         work.send(None)
-        self.task = new_task(work, name="dbgrains worker", context=contextvars.Context())
+        self.task = new_task(work, name=WORKER_NAME, context=contextvars.Context())
 
     def take_over_inline_turn(self) -> tuple[Runnable, Waiting] | None:
         """Return the cell of the waiting inline turn, and an awaitable for the rest of that turn. None if there is
@@ -401,6 +408,7 @@ class WorkerPool:
                 turn = self._run_ready(worker, shares_slice=worker.shares_slice)
             while turn is not None:
                 cell, waiting = turn
+                worker.task.set_name(cell.task_name)
                 result = error = None
                 try:
                     # If the turn's future fails with GeneratorExit, Python closes `waiting` and raises it here, while
@@ -429,6 +437,7 @@ class WorkerPool:
                 cell.resume(result, error)
                 turn = self._run_ready(worker) if self._ready else None
             cell = waiting = result = error = None  # a parked worker keeps nothing alive
+            worker.task.set_name(WORKER_NAME)
             if is_cancelled(worker.task):  # the cancellation must not reach another actor's turn
                 return
             if len(self._parked) >= PARKED_MAX or self.is_closed:

@@ -163,6 +163,8 @@ class ClusterKind:
         always: Iterable[Identity] = (),
     ) -> None:
         self.name = name = check_name("kind", name)
+        self._class_name = name
+        """Names the kind's turns in the list of tasks."""
         if not isinstance(props, Props):
             raise ConfigError(
                 f"kind {name!r}: got {props!r:.80}; expected Props, which describe how its actors are created: "
@@ -279,6 +281,7 @@ class GrainKind(ClusterKind):
         self.jobs_max = None if jobs_max is None else check_count(f"kind {contract.kind!r}: jobs_max", jobs_max)
         self._base: type[GrainBase] = factory if isinstance(factory, type) else base
         self.make = maker(contract.kind, factory, base, provider)
+        self._class_name = self._base.__name__
         self.classes: list[type[GrainBase]] = [factory] if isinstance(factory, type) else []
         """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
         self.around_receive: dict[object, Callable[..., AbstractContextManager[object] | None]] = {}
