@@ -100,6 +100,8 @@ class FunctionStep:
         except Exception as error:  # noqa: BLE001  the workflow gets it
             if isinstance(error, DbgrainsError) and not self._context._cell.may_act:
                 return attempt.unsent(error)
+            if self._function.is_refusal_of_arguments(error):
+                return attempt.unusable(self._function.wrong_arguments(self._what, error))
             cell, about = self._context._cell, {"run": self._context._run.id, "step": self.signature.name}
             cell.system.summary.report_bug("workflow step failed", about | _RETRY_HELP, error, kind=cell.kind)
             return attempt.failed(error, self._policy)

@@ -80,9 +80,18 @@ class StepFunction:
             try:
                 self._parameters.bind(*owner, *call.args, **call.keywords)
             except TypeError as error:
-                raise ConfigError(f"{what} cannot call {self.name}: {error}. Fix its arguments") from None
+                raise self.wrong_arguments(what, error) from None
             if checked is not None:
                 checked.add(count)
+
+    def is_refusal_of_arguments(self, error: Exception) -> bool:
+        """True if Python has refused to call the function behind a decorator, which `check_arguments` cannot know."""
+        name = getattr(inspect.unwrap(self._function), "__qualname__", None)
+        is_decorated = hasattr(self._function, "__wrapped__")
+        return is_decorated and type(error) is TypeError and str(error).startswith(f"{name}() ")
+
+    def wrong_arguments(self, what: str, error: Exception) -> ConfigError:
+        return ConfigError(f"{what} cannot call {self.name}: {error}. Fix its arguments")
 
     async def run(self) -> Any:
         result = await self.call()

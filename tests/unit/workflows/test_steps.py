@@ -284,6 +284,18 @@ async def test_step_with_wrong_arguments_blocks_its_run(cluster, args, kwargs, p
         await run.result()
 
 
+@pytest.mark.parametrize("args", [(), ("a", "b")])
+async def test_decorated_step_with_wrong_arguments_blocks_its_run(cluster, args):
+    @wraps(ship)
+    async def logged(*args):
+        return await ship(*args)
+
+    run = await start(cluster, lambda _: workflow.step("ship", logged, *args))
+
+    with pytest.raises(WorkflowBlockedError, match=r"cannot call ship: .*positional argument"):
+        await run.result()
+
+
 async def test_decorator_may_supply_the_arguments_of_a_step(cluster):
     @wraps(ship)
     async def ship_latest():
