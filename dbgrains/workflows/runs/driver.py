@@ -247,6 +247,11 @@ class Driver:
         """Wait until the attempts in flight have their outcomes in the journal."""
         await self._attempts.drain()
 
+    async def hand_over(self) -> None:
+        """Leave the remaining steps to the next activation."""
+        async with self.locked() as record:
+            await self._store.hand_over(record if self._execution is None else transitions.survived(record))
+
     def stop(self) -> None:
         self._is_stopped = True
         self._attempts.close()

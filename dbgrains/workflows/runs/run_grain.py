@@ -75,8 +75,7 @@ class RunGrain(StoredRun):
             await self._driver.drain()
             if self._store.record.state == "running":
                 with suppress(DbgrainsError, InvalidValue):  # the job is due soon anyway
-                    async with self._driver.locked():
-                        await self._store.hand_over()
+                    await self._driver.hand_over()
 
     async def on_stopped(self) -> None:
         """Leave no reference cycle. Full collections are rare, so a backlog would pile up hundreds of megabytes."""

@@ -232,9 +232,11 @@ class RunStore:
         # This activation must be gone before the queue deletes its data.
         self.deactivate_at_us = None if expiry is None else expiry.at_us - LEAVE_EARLY_US
 
-    async def hand_over(self) -> None:
-        """Make the job due now, because this activation will start no further step."""
-        await self._store_jobs({RUN_JOB: _job(self._advance, self.now_us)})
+    async def hand_over(self, record: Record) -> None:
+        """Store `record`, and make the job due now, because this activation will start no further step."""
+        changes = self._changes_of(record, {}, {RUN_JOB: _job(self._advance, self.now_us)}, self._activate_queue)
+        await self.session.write(changes)
+        self._note_committed(record, changes)
 
     async def delete(self) -> None:
         await self.session.write(Changes(maps=_CLEARED_MAPS, reminders={RUN_JOB: ReminderWrite()}, forgets=True))

@@ -2,7 +2,7 @@
 
 A workflow's code may kill its process, and would then kill each member that resumes the run. A dying process cannot
 record that, so `Record.losses` is incremented before the code runs, and reset when the run makes progress. A *loss*
-is thus an activation that ran the code and ended without progress, which is taken for a crash.
+is thus an activation that ran the code and ended abruptly without progress, which is taken for a crash.
 """
 
 from collections.abc import Mapping
@@ -42,6 +42,11 @@ def replaying(record: Record) -> Record:
 def running(record: Record, *, has_progressed: bool) -> Record:
     """Count one crash in advance, because a step may kill the process. Progress clears the earlier crashes."""
     return replace(record, is_running=True, losses=1 if has_progressed else max(record.losses, 1))
+
+
+def survived(record: Record) -> Record:
+    """Take back the crash that was counted in advance, because the activation ends gracefully."""
+    return replace(record, losses=max(0, record.losses - 1))
 
 
 def waiting(record: Record) -> Record:

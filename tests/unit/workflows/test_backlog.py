@@ -410,6 +410,26 @@ async def test_crashes_lower_limit_temporarily(monkeypatch):
     assert max(effects) == LIMIT
 
 
+@in_cluster
+async def test_graceful_deactivations_are_no_crashes(monkeypatch, caplog):
+    monkeypatch.setattr(member_limits, "RUNNING_MIN", 1)
+
+    async def brief(_):
+        await workflow.step("work", work, 4)
+
+    runs = await start_many(20, brief, "narrow")
+    crash(deployed["cluster"], "bill.narrow")  # their next activations cannot withdraw a step, which may have run
+    for _ in range(10):
+        await asyncio.sleep(6)
+        hosted = deployed["cluster"]._hosted["bill.narrow"]
+        for cell in list(hosted.active.values()):
+            hosted.activator.passivate(cell)
+
+    await finish(runs)
+
+    assert "crash" not in caplog.text
+
+
 @pytest.mark.slow
 @in_cluster
 async def test_long_replays_are_throttled():
