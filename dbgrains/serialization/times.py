@@ -81,8 +81,8 @@ def with_zone(value: object) -> Any:
     if not isinstance(value, datetime.datetime | datetime.time):
         return value
     time: Any = value if type(value) in (datetime.datetime, datetime.time) else plain_time(value)
-    if (time.fold and time.tzinfo is None) or _name_of_zone(time):
-        return with_suffix(time)
+    if (zone := _name_of_zone(time)) or (time.fold and time.tzinfo is None):
+        return with_suffix(time, zone)
     return with_offset(time)
 
 
@@ -126,14 +126,13 @@ def _zone_of(digits: str) -> ZoneInfo:
         raise ZoneInfoNotFoundError(f"this machine lacks the time zone {name!r}; install or upgrade tzdata") from None
 
 
-def with_suffix(value: Any) -> str:
-    """The string of a datetime or time, with a suffix even if it needs none."""
-    suffix = f"{MARK}{value.fold}{_digits_of(_name_of_zone(value))}"
-    if (value.utcoffset() or _ZERO) % _MINUTE:  # local mean time, before a zone had a standard time
-        value = value.astimezone(datetime.UTC)
+def with_suffix(value: Any, zone: str = "") -> str:
+    """The string of a datetime or time, with a suffix even if it needs none. `zone` is its zone's name, if known."""
     text: str = value.isoformat(timespec="microseconds")
     end = text.index(".") + len(".000000")
-    return text[:end] + suffix + text[end:]
+    if len(text) > end + len("+00:00"):  # local mean time, before a zone had a standard time
+        text = value.astimezone(datetime.UTC).isoformat(timespec="microseconds")
+    return f"{text[:end]}{MARK}{value.fold}{_digits_of(zone or _name_of_zone(value))}{text[end:]}"
 
 
 def read_time(cls: Any, plain: object) -> Any:
