@@ -1,5 +1,4 @@
-"""Detects the mutations of a checked call that `tracking/copies` cannot see: of a map entry that an attribute holds
-since an earlier call, and of a list item in a `@readonly` method or a stream, which get the list's own objects.
+"""Detects the mutation that `tracking/copies` cannot see: of a map entry that an attribute holds since an earlier call.
 
 An object is encoded when the call reads it, and again when the call ends. Only the first objects are watched, which
 limits the cost of a scan.
@@ -29,18 +28,18 @@ class _Read(NamedTuple):
 
 
 class MutationWatch:
-    """The entries and items that one call has read. A codec identifies its map or list. An item has no key."""
+    """The entries that one call has read. A codec identifies its map."""
 
     def __init__(self, *, is_thorough: bool) -> None:
-        self._reads: dict[VersionedCodec, dict[bytes | None, list[_Read]]] = {}
+        self._reads: dict[VersionedCodec, dict[bytes, list[_Read]]] = {}
         factor = _THOROUGH_FACTOR if is_thorough else 1
         self._reads_left, self._bytes_left = READS_MAX * factor, BYTES_MAX * factor
 
-    def add(self, codec: VersionedCodec, value: object, *, key: bytes | None = None, is_cached: bool = False) -> None:
+    def add(self, codec: VersionedCodec, value: object, *, key: bytes, is_cached: bool = False) -> None:
         """An entry that is not `is_cached` in an attribute is only remembered, in case this call caches it."""
         if self._reads_left > 0 and self._bytes_left > 0 and is_mutable(value):
             snapshot = codec.snapshot(value)
-            read = _Read(value, snapshot, is_reported=is_cached or key is None)
+            read = _Read(value, snapshot, is_reported=is_cached)
             self._reads.setdefault(codec, {}).setdefault(key, []).append(read)
             self._reads_left -= 1
             self._bytes_left -= len(snapshot or b"")
@@ -52,31 +51,25 @@ class MutationWatch:
                 reads.pop(key, None)
 
     def discard_all(self, codec: VersionedCodec) -> None:
-        """Stop watching a map or list that the call has cleared."""
+        """Stop watching a map that the call has cleared."""
         self._reads.pop(codec, None)
-
-    def discard_entries(self) -> None:
-        """Stop watching all maps after a failure, which may have come before the `put`. A mutated item stays."""
-        self._reads = {codec: reads for codec, reads in self._reads.items() if None in reads}
 
     def entries(self) -> list[Entry]:
         return [
             (codec, key, read.value)
             for codec, by_key in self._reads.items()
             for key, reads in by_key.items()
-            if key is not None
             for read in reads
         ]
 
     def clear(self) -> None:
         self._reads.clear()
 
-    def mutated(self) -> tuple[list[str], list[str]]:
-        """The names of the maps, and those of the lists, whose objects differ from their snapshots."""
+    def mutated(self) -> list[str]:
+        """The names of the maps whose cached entries differ from their snapshots."""
         maps: list[str] = []
-        lists: list[str] = []
         for codec, by_key in self._reads.items():
             reported = (read for reads in by_key.values() for read in reads if read.is_reported)
             if any(codec.snapshot(read.value) != read.snapshot for read in reported):
-                (lists if None in by_key else maps).append(codec.state)
-        return maps, lists
+                maps.append(codec.state)
+        return maps

@@ -170,12 +170,6 @@ async def test_a_mistake_is_reported_once_with_its_method(cluster, reported, act
     assert reported() == ([] if mistake is None else [("Wallet.run", mistake.event)])
 
 
-async def test_an_item_that_a_reader_mutates_is_reported(cluster, reported):
-    await cluster.grain(Wallet, "ada").run_readonly(body(mutate_item))
-
-    assert reported() == [("Wallet.run_readonly", mistakes.LIST_ITEM.event)]
-
-
 @pytest.mark.parametrize("write", [save, commit])
 @pytest.mark.parametrize("method", ["run", "run_idempotent", "run_transaction"])
 async def test_a_write_that_a_retry_would_repeat_is_reported(cluster, reported, method, write):

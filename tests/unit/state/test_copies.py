@@ -182,6 +182,20 @@ async def test_readers_and_streams_may_change_their_copies(hall):
     assert await hall.read() == (0, False, False)
 
 
+@pytest.mark.parametrize("cls", [Hall, LiveHall])
+async def test_an_item_that_a_reader_or_a_stream_mutates_stays_as_it_was(cluster, cls):
+    async def run(self):
+        items = list(self.history)
+        items[0].paid = True
+        return items
+
+    hall = cluster.grain(cls, "main")
+
+    assert await hall.reader(body(run)) == [Booking(paid=True)]
+    assert [item async for item in hall.stream(body(run))] == [1]
+    assert await hall.read() == (0, False, False)
+
+
 async def test_a_mutation_before_a_rollback_is_no_mistake(hall):
     async def run(self):
         with suppress(GrainError):
