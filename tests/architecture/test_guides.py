@@ -220,11 +220,11 @@ async def test_readme_payment_changes_both_accounts_or_neither():
     page = definitions(ROOT / "README.md")
 
     async with Cluster("bank", kinds=[page.Account]) as cluster:
-        ada, bob = cluster.grain(page.Account, "ada"), cluster.grain(page.Account, "bob")
+        ada = cluster.grain(page.Account, "ada")
         with pytest.raises(GrainError, match="insufficient funds"):
-            await ada.pay(bob, 101)
+            await ada.pay_rent(101)
 
-        assert await ada.pay(bob, 100) == (0, 200)
+        assert await ada.pay_rent(100) == (0, 200)
 
 
 async def test_each_vote_of_a_group_sees_the_earlier_ones():
