@@ -7,7 +7,7 @@ A dead letter is counted, published as a `DeadLetter` event, and logged with a r
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
+from dbgrains.actor.messages import NoDeadLetter, Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.config import ActorSystemConfig
@@ -68,6 +68,8 @@ class DeadLetters:
         error: DbgrainsError | None = None,
     ) -> None:
         """Handle one dead letter. A waiting caller gets `error`, which defaults to `NotHereError`."""
+        if sender is None and isinstance(message, NoDeadLetter):
+            return
         self.count += 1
         self._log(target, message, error)
         if OWN_MESSAGE_HEADER in (headers or ()) and not isinstance(sender, ReplyTo):

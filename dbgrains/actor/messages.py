@@ -65,6 +65,12 @@ class NotInfluenceReceiveTimeout:
     __slots__ = ()
 
 
+class NoDeadLetter:
+    """A mixin for one-way messages that often outlive their receiver, and are then dropped silently."""
+
+    __slots__ = ()
+
+
 class PoisonPill:
     """A user message that stops the actor after all messages that were queued before it."""
 

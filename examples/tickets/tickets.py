@@ -131,7 +131,7 @@ class Cart(Grain, transactional=True):
         self.prices.value = {}
 
 
-async def send_mail(user: str, subject: str, idempotency_key: str | None) -> None:
+async def send_mail(user: str, subject: str, idempotency_key: str) -> None:
     """Stands for a slow mail service, which sends one mail per idempotency key."""
     await asyncio.sleep(0.2)
     print(f"mail to {user}: {subject}", flush=True)

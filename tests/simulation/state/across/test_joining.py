@@ -146,6 +146,14 @@ class Account(Grain, transactional=True):
         for text in texts:
             await (self.outbox.call(to.note_with, other, text) if "across" in text else self.outbox.call(to.note, text))
 
+    async def schedule_fee(self, delay_s: float) -> None:
+        await self.reminders.set("fee", self.pay_fee, after=delay_s)
+
+    @transaction(across=True)
+    async def pay_fee(self) -> None:
+        await follow(self, [("add", "fees", 1)])
+        await self.add(-1)
+
     @readonly
     async def history(self) -> list[str]:
         return self.notes.value
@@ -582,6 +590,18 @@ def test_a_transaction_that_holds_only_its_arguments_gives_way_without_an_abort(
     run(work)
 
 
+@pytest.mark.parametrize("run", ["abc"], indirect=True)
+def test_a_probe_that_outlives_its_transaction_is_no_dead_letter(run):
+    async def work(account):
+        calls = (account(str(n)).run([("read", "price", 0), pause(0), ("add", f"a{n % 2}", 1)]) for n in range(12))
+
+        await asyncio.gather(*(account.after(n * 0.002, call) for n, call in enumerate(calls)))
+
+        assert [member.cluster.system.dead_letters.count for member in account.sim.members] == [0, 0, 0]
+
+    run(work)
+
+
 def test_a_long_wait_is_no_deadlock(run):
     async def work(account):
         slow, waiting = account("x").run([("add", "b", 1), pause(3000)]), account("y").run(move("a", "b", 1))
@@ -694,5 +714,21 @@ def test_jobs_keep_their_order_if_the_grain_is_deactivated_while_one_waits(run):
         await asyncio.sleep(5)
 
         assert await shop.history() == texts
+
+    run(work)
+
+
+@pytest.mark.parametrize("run", ["a"], indirect=True)
+def test_a_reminder_starts_it_unless_it_is_postponed_while_it_waits(run):
+    async def work(account):
+        await account("a").schedule_fee(1)
+        holding = account("t").run([("add", "a", 0), pause(2000)])
+        await asyncio.gather(holding, account.after(0.5, account("a").schedule_fee(10)))
+        await asyncio.sleep(1)
+        assert await account.cents("a", "fees") == [100, 100]
+
+        await asyncio.sleep(10)
+
+        assert await account.cents("a", "fees") == [99, 101]
 
     run(work)
