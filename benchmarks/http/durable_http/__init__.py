@@ -15,8 +15,8 @@ that of the whole machine, including wrk, the database, the relay and the idle o
 - *90% reads* mixes such changes with reads of one field, which is a `@readonly` method or one column.
 - A *hot key* sends all requests to one counter. With *shared commits*, queued requests are written together. In
   dbgrains that takes the decorator `@group_commit`. For asyncpg we wrote a queue that adds up the increments. Restate
-  and DBOS show the same rounds in both rows. *Batched* is `examples/sale`, for calls that read a map, which also stores
-  the ID of each request.
+  and DBOS show the same rounds in both rows. *Batched* is `benchmarks/fixtures/sale.py`, a grain that batches its
+  reads of a map, and also stores the ID of each request.
 - With a *delay*, a relay adds 2 ms to each database reply. It shares the two cores, and costs more for a system with
   many round trips, such as DBOS. Restate has no separate database to delay.
 

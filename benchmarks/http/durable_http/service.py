@@ -39,7 +39,7 @@ _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 RequestName = Literal["increment", "hot", "place", "change", "read", "batch", "group", "transfer", "donate"]
 """`hot` is an increment that a system tunes for a hot key. `place` stores the `PlaceOrder` in its body, and `change`
-one line of it. `batch` increments one counter as `examples/sale` does, and `group` with shared commits. These add one
+one line of it. `batch` increments one counter through `fixtures/sale`, and `group` with shared commits. These add one
 to `stored_total`. `transfer` and `donate` move one coin from an account to its `payee_of`.
 """
 
