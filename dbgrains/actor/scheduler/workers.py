@@ -177,6 +177,13 @@ class WorkerPool:
         """
         return not self._ready and self.ahead_s < SLICE_S and self.may_begin
 
+    def stop_running_ahead(self) -> None:
+        """Queue posted requests until a worker wakes up. Call this before posting several that have waited for a grain.
+
+        If the first started inline, a call that its method makes to that grain would overtake the others.
+        """
+        self.ahead_s = SLICE_S
+
     def next_context(self) -> contextvars.Context:
         """The context in which the next `begin` will run its handler."""
         worker = self._next_worker()

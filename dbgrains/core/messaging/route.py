@@ -122,7 +122,10 @@ class Route:
 
     def _dispatch_deferred(self) -> None:
         self._dispatcher.remove_route(self)  # first, or the calls would join this route again
-        for call in self.waiting.take_all():
+        calls = self.waiting.take_all()
+        if len(calls) > 1:
+            self._dispatcher.system.workers.stop_running_ahead()
+        for call in calls:
             self._dispatcher.dispatch(call, was_deferred=True)
 
     def start_after(
@@ -316,7 +319,10 @@ class Route:
         batch_size = RETRY_BATCH_MAX if was_overloaded else len(self.waiting)
         needs_trial = self._needs_trial(target)
         # Rejected calls were queued behind newer ones, so restore the order in which the calls were made.
-        for index, call in enumerate(sorted(self.waiting.take_all(), key=lambda call: call.number)):
+        calls = sorted(self.waiting.take_all(), key=lambda call: call.number)
+        if len(calls) > 1:
+            self._dispatcher.system.workers.stop_running_ahead()
+        for index, call in enumerate(calls):
             if call.done:
                 continue
             has_target_failed = self.target is not target  # an earlier `_send` of this loop was rejected inline

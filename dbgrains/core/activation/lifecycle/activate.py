@@ -348,7 +348,10 @@ class ActivationStarter:
 
     def _deliver_parked(self, pending: PendingActivation, cell: GrainCell) -> None:
         """Deliver the requests that waited for `cell`, and then evict other grains down to `max_active`."""
-        for item in pending.take_unexpired(self.now()):
+        items = pending.take_unexpired(self.now())
+        if len(items) > 1:
+            self._system.workers.stop_running_ahead()
+        for item in items:
             deliver(item, cell)
         if pending.hosted.has_max_active:
             self._activator.stopping.evict_excess(pending.hosted, cell)

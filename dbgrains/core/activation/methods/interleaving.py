@@ -31,7 +31,7 @@ lazy from dbgrains.core.activation.turns.turn import Turn
 def try_start_reentrant(cell: GrainCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
     """Start a `@reentrant` call that would otherwise have to wait. Returns False if it should be queued."""
     would_wait = cell._status & RUNNING or cell.is_full
-    # The calls that waited for an activation are delivered together, and the first may deactivate it.
+    # Parked calls are delivered to a draining grain together, and the first may deactivate it.
     if would_wait and cell._is_reachable and _may_interleave(cell) and _has_capacity(cell):
         _start_queued(cell)
         _start_soon(cell, message, sender, headers)

@@ -1,12 +1,15 @@
 """The order in which one caller's requests to one grain start."""
 
 import asyncio
+from collections import defaultdict
+from typing import ClassVar
 
 import pytest
 
-from dbgrains import Cluster
+from dbgrains import Cluster, Grain, oneway
 from dbgrains.actor.context import Context
 from dbgrains.actor.props import Props
+from dbgrains.actor.scheduler.workers import BEGUN_MAX
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.config import ClusterConfig
 from dbgrains.core.activation.activation import GrainCell
@@ -106,3 +109,54 @@ async def _hosted_by(member: Cluster, caller: Cluster) -> str:
         if any(one.identity == f"grain-{number}" for one in member.activations()):
             return f"grain-{number}"
     raise AssertionError("a hundred grains, and all on one of two members")
+
+
+class Ledger(Grain):
+    sent: ClassVar[defaultdict[str, list[str]]] = defaultdict(list)
+
+    def __init__(self) -> None:
+        self._entries: list[str] = []
+
+    async def open(self) -> None:
+        self.sent[self.context.identity].append("from the grain")
+        await self.context.grain(Ledger, self.context.identity).note("from the grain")
+
+    @oneway
+    async def note(self, entry: str) -> None:
+        self._entries.append(entry)
+
+    async def entries(self) -> list[str]:
+        return self._entries
+
+
+async def _assert_notes_keep_their_order(cluster: Cluster, count: int) -> None:
+    Ledger.sent.clear()
+    ledgers = {str(number): cluster.grain(Ledger, str(number), timeout=60) for number in range(count)}
+
+    async def note(name: str) -> None:
+        Ledger.sent[name].append("from the caller")
+        await ledgers[name].note("from the caller")
+
+    await asyncio.gather(*(call for name, ledger in ledgers.items() for call in (ledger.open(), note(name))))
+
+    assert {name: await ledger.entries() for name, ledger in ledgers.items()} == Ledger.sent
+
+
+async def test_first_method_overtakes_no_call_that_waited_for_the_activation() -> None:
+    async with cluster_of(1, kinds=[Ledger]) as cluster:
+        await _assert_notes_keep_their_order(cluster.members[0], 1)
+
+
+async def test_first_method_overtakes_no_call_that_was_deferred_in_a_burst() -> None:
+    async with Cluster("test", kinds=[Ledger]) as cluster:
+        await _assert_notes_keep_their_order(cluster, 2 * BEGUN_MAX)
+
+
+async def test_first_method_overtakes_no_call_that_waited_for_the_lookup() -> None:
+    class SlowLookup(SingleNodeIdentityLookup):
+        async def locate(self, identity, avoid):
+            await asyncio.sleep(0)
+            return await super().locate(identity, avoid)
+
+    async with Cluster("test", kinds=[Ledger], lookup=SlowLookup()) as cluster:
+        await _assert_notes_keep_their_order(cluster, 1)
