@@ -37,18 +37,33 @@ class Match(msgspec.Struct, frozen=True):
 
 
 async def search(inspector: Inspector, text: str) -> dict[str, object]:
-    """An identity may contain slashes. So `user/7` is both an identity, and the name of a grain if `user` is a kind."""
+    """An identity may contain slashes. So `user/7` is both an identity, and the name of a grain if `user` is a kind.
+
+    Spaces around the text are ignored, unless a grain has them in its identity.
+    """
     hosted = {kind for member in inspector.members for kind in member.kinds}
     workflows = workflow_names(inspector.cluster)
     kinds = [kind for kind in hosted.difference(workflows) if not is_system_kind(kind)]
     prefix, slash, identity = text.partition("/")
-    if not slash or (kind := unquote(prefix)) not in hosted:
+    kind = unquote(prefix)
+    is_name = bool(slash) and kind in hosted
+    if (trimmed := text.strip()) and trimmed != text:
+        is_exact = await _exists(inspector, kinds, text) or (is_name and await _exists(inspector, [kind], identity))
+        if not is_exact:
+            return await search(inspector, trimmed) | {"trimmed": trimmed}
+    if not is_name:
         return {"matches": await _matches(inspector, kinds, text)}
     page = "run" if kind in workflows else "grain"
     with suppress(InvalidIdentityError):  # too long for an identity
         if others := [match for match in await _matches(inspector, kinds, text) if match.presence != "absent"]:
             return {"matches": [await _match(inspector, kind, identity), *others], "first_page": page}
     return {"redirect": page}
+
+
+async def _exists(inspector: Inspector, kinds: Iterable[str], identity: str) -> bool:
+    with suppress(InvalidIdentityError):
+        return any(match.presence not in ("unknown", "absent") for match in await _matches(inspector, kinds, identity))
+    return False
 
 
 async def _matches(inspector: Inspector, kinds: Iterable[str], identity: str) -> list[Match]:

@@ -1,6 +1,9 @@
 """ClusterViews: the data of the dashboard's pages on members, topics and jobs, cached for all viewers of a cluster."""
 
+import asyncio
 import shlex
+from collections import Counter
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Annotated, Final
 
@@ -19,8 +22,11 @@ from dbgrains.management.member.messages import ASKED_ROWS_MAX, ReportActivity
 from dbgrains.management.member.operator import FindIdentity, IdentityFound
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.state.search.index import ClassIndexes
+from dbgrains.util.text_filter import contains
 from dbgrains.workflows.listing.search import workflow_names
 lazy from dbgrains.cluster.cluster import Cluster
+lazy from dbgrains.model.dead_letter_summary import DeadLetterSummary
+lazy from dbgrains.model.topology import Member
 
 REMINDERS_FRESH_S: Final = 10.0
 """Cache TTL of the reminders view, which is expensive because it scans all queues."""
@@ -64,6 +70,7 @@ class ClusterViews:
         return {
             **msgspec.structs.asdict(view),
             "run_problems": self.workflows.problems.current,
+            "last_hosts": _last_hosts(self.inspector.members),
             "failed_reminders": len(reminders.failed),
             "has_more_failed": reminders.has_more_failed,
             "job_problems": reminders.problems,
@@ -80,11 +87,20 @@ class ClusterViews:
             for kind in view.kinds
             if any(not lacks(member.labels.get(INDEX_LABEL + kind.name, ""), _LISTED) for member in view.members)
         ]
-        return {**msgspec.structs.asdict(view), "run_problems": self.workflows.problems.current, "listed": listed}
+        letters = [row for row in view.dead_letters if contains(row.topic, selection.find)]
+        return {
+            **msgspec.structs.asdict(view),
+            **self._dead_letters(letters, is_filtered=bool(selection.find)),
+            "run_problems": self.workflows.problems.current,
+            "listed": listed,
+        }
 
     async def jobs(self, selection: Selection) -> dict[str, object]:
         found = (await self.reminders.get()).excerpt(selection.find, selection.rows)
-        return {**found, "retry_command": self._command("reminders", "--retry-failed")}
+        narrowing = ("--containing", selection.find) if selection.find else ()
+        # A terminal may interpret a pasted control character, even within quotes.
+        command = self._command("reminders", "--retry-failed", *narrowing) if selection.find.isprintable() else ""
+        return {**found, "retry_command": command}
 
     def jobs_of(self, kind: str, identity: str) -> dict[str, object]:
         """Uses only the cache, because a grain's page must also respond during a database outage."""
@@ -95,10 +111,34 @@ class ClusterViews:
         return {"rows": rows[:GRAIN_JOBS_MAX], "is_partial": is_partial}
 
     async def topic(self, name: str, selection: Selection) -> dict[str, object]:
-        command = self._command("topics", name)
         if not (await self.inspector.ask_any(FindIdentity(TOPIC_KIND, name), IdentityFound)).live:
+            command = self._topics_command(name)
             raise ClusterStateError(f"This topic is not active. Activate and inspect it with: {command}")
-        return {**msgspec.structs.asdict(await inspect_topic(self.cluster, name, selection.find)), "command": command}
+        view, survey = await asyncio.gather(inspect_topic(self.cluster, name, selection.find), self._survey.look())
+        return {
+            **msgspec.structs.asdict(view),
+            **self._dead_letters([row for row in survey.dead_letters if row.topic == name], is_filtered=True),
+            "command": self._topics_command(name, "--from", "first"),
+        }
+
+    def _dead_letters(self, rows: list[DeadLetterSummary], *, is_filtered: bool) -> dict[str, object]:
+        """The rows, and the commands that list the dead letters of their topics."""
+        if is_filtered:
+            commands = [self._topics_command(topic, "--dead-letters") for topic in sorted({row.topic for row in rows})]
+        else:
+            commands = [self._command("topics", "--dead-letters")]
+        return {"dead_letters": rows, "dead_letters_command": "\n".join(commands)}
+
+    def _topics_command(self, topic: str, *options: str) -> str:
+        if topic.startswith("-"):  # it must not be parsed as an option
+            return f"{self._command('topics', *options)} -- {shlex.quote(topic)}"
+        return self._command("topics", topic, *options)
 
     def _command(self, *words: str) -> str:
         return shlex.join(("dbgrains", *words, "--cluster", self.cluster.name))
+
+
+def _last_hosts(members: Sequence[Member]) -> list[str]:
+    """The IDs of the members that refuse to drain, because no other member hosts one of their kinds."""
+    hosts = Counter(kind for member in members for kind in member.kinds)
+    return [member.id for member in members if any(hosts[kind] == 1 for kind in member.kinds)]

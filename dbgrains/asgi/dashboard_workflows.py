@@ -10,8 +10,8 @@ from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.workflows.listing.search import state_named
 from dbgrains.workflows.names import RunName
-from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector, signal_value
-from dbgrains.workflows.operations.messages import Command, ListRuns
+from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector, cancellation_delay, signal_value
+from dbgrains.workflows.operations.messages import Command, ListRuns, RunChanged
 lazy from dbgrains.cluster.cluster import Cluster
 
 COUNTS_FRESH_S: Final = 5.0
@@ -46,26 +46,28 @@ class WorkflowViews:
             raise msgspec.ValidationError(str(error)) from None
         return {"counts": await self._counts.get(), "workflow": request.kind, "state": state, "page": page}
 
-    async def run(self, run_id: str, *, with_values: bool) -> dict[str, object]:
+    async def run(self, run_id: str, *, with_values: bool, checks_retry: bool) -> dict[str, object]:
         name = _parse_id(run_id)
         try:
-            timeline = await self._runs.timeline(run_id, with_values=with_values)
+            timeline = await self._runs.timeline(run_id, with_values=with_values, checks_retry=checks_retry)
         except ClusterStateError:
             if not with_values:
                 raise
-            return await self.run(run_id, with_values=False)  # `ClusterConfig.operator_states` is off
+            # `ClusterConfig.operator_states` is off.
+            return await self.run(run_id, with_values=False, checks_retry=checks_retry)
         owner = {"workflow": name.kind, "kind": name.owner_kind, "identity": name.owner_identity}
-        return {**msgspec.structs.asdict(timeline), **owner, "has_values": with_values}
+        delay = cancellation_delay(timeline.run.state, "Terminate") if timeline.is_cancelling else ""
+        return {**msgspec.structs.asdict(timeline), **owner, "has_values": with_values, "cancellation_delay": delay}
 
     async def change(self, action: RunAction, asked_by: str) -> dict[str, object]:
-        run_id, changed = _parse_id(action.id).id, True
+        run_id, reply = _parse_id(action.id).id, RunChanged(changed=True)
         if action.command == "signal":
             await self._runs.signal(run_id, action.name, _parse_value(action.value), key=action.key, asked_by=asked_by)
         else:
-            changed = await self._runs.change(run_id, action.command, asked_by=asked_by)
+            reply = await self._runs.change(run_id, action.command, asked_by=asked_by)
         self._counts.forget()
         self.problems.forget()
-        return {"changed": changed}
+        return {"changed": reply.changed, "note": cancellation_delay(reply.state, "Terminate")}
 
 
 def _parse_value(text: str) -> object:

@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
-from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
+from dbgrains.management.member.call_outcome import CallOutcome, is_job_timeout, outcome_of
 lazy from dbgrains.actor.process import Headers
 lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.core.activation.methods.interceptor import Request
@@ -127,4 +127,6 @@ class CallMetrics:
 
 def error_type_of(error: BaseException) -> str:
     """Return the class name of an error, for OpenTelemetry's `error.type`."""
+    if is_job_timeout(error):
+        return TimeoutError.__qualname__
     return type(error.error if isinstance(error, InvalidValue) else error).__qualname__

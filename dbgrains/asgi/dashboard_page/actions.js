@@ -9,13 +9,13 @@ export const actionResult = document.getElementById("done");
 // Sends an action and shows its result. Then dispatches "actiondone" on the document, or navigates to `nextUrl`, which
 // is for an action that removes the subject of the current page.
 export async function sendAction(name, body, successText, nextUrl = null) {
-  const { found, changed } = await request(name, {
+  const { found, changed, note } = await request(name, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: toJson(body),
   });
-  let text = successText;
-  if (changed === false) text = "Nothing to do: the state of the run has changed.";
+  let text = note ? `${successText} ${note}` : successText;
+  if (changed === false) text = "Nothing to do: that does not apply to the run at the moment.";
   else if (found === false) text = "Nothing to do: it was already retried or removed.";
   const showResult = () => {
     actionResult.textContent = `${time(Date.now() / 1000)}: ${text}`;

@@ -6,7 +6,18 @@ import { plots } from "./plots.js";
 import { healthRank, isHealthy, limitUsage, problemList } from "./problems.js";
 import { cutNotice } from "./selection.js";
 import { expandableList, sortRows, table } from "./tables.js";
-import { duration, grain, heading, member as memberLabel, nameOf, number, rate, time } from "./texts.js";
+import {
+  counted,
+  duration,
+  grain,
+  heading,
+  member as memberLabel,
+  nameOf,
+  number,
+  plural,
+  rate,
+  time,
+} from "./texts.js";
 import { isWorkflow, runLink } from "./workflows.js";
 
 const EVENTS_MAX = 300; // as in management/client/events.py
@@ -31,17 +42,18 @@ const answering = (view) => view.members.filter((member) => !member.error).lengt
 
 function totals(view) {
   const sum = (count) => (answering(view) ? number(count) : "?");
-  const scope = answering(view) < view.members.length ? ` on ${answering(view)} of ${view.members.length} members` : "";
+  const scope =
+    answering(view) < view.members.length ? ` on ${answering(view)} of ${counted(view.members.length, "member")}` : "";
   const grains = Object.values(view.application.grains).reduce((total, count) => total + count, 0);
   const failed = view.lost.filter((member) => !member.is_replaced).length;
   const rows = [
     [
       number(view.members.length),
-      `${view.members.length === 1 ? "member" : "members"}${failed ? `, ${failed} failed` : ""}`,
+      `${plural(view.members.length, "member")}${failed ? `, ${failed} failed` : ""}`,
       failed,
     ],
-    [sum(grains), `active grains${scope}`],
-    [sum(view.application.running_count), `turns in progress${scope}`],
+    [sum(grains), `active ${plural(grains, "grain")}${scope}`],
+    [sum(view.application.running_count), `${plural(view.application.running_count, "turn")} in progress${scope}`],
   ];
   return h(
     "ul",
@@ -77,7 +89,11 @@ function runningTable(view) {
   );
 }
 
-function drainButton({ id }) {
+function drainButton({ id, state, takes_commands: takesCommands }, lastHosts = []) {
+  if (state !== "running") return null;
+  if (!takesCommands) return h("span", { class: "quiet", title: "ClusterConfig.operator_drain is off" }, "disabled");
+  if (lastHosts.includes(id))
+    return h("span", { class: "quiet", title: "No other member hosts one of its kinds" }, "last host");
   const drain = () =>
     runAction("drain", { member_id: id }, `Shut down ${id} gracefully?`, `${id} is leaving the cluster.`);
   return h("button", { "aria-label": `Drain ${id}`, onclick: drain }, "Drain");
@@ -114,7 +130,7 @@ function membersTable(view) {
     ],
     ["version", (member) => member.version, { extra: true }],
   ];
-  if (view.has_actions) columns.push(["action", drainButton, { number: true }]);
+  if (view.has_actions) columns.push(["action", (member) => drainButton(member, view.last_hosts), { number: true }]);
   return expandableList("members", rows, (visible) => table(columns, visible));
 }
 

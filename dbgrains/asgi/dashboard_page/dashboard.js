@@ -57,6 +57,10 @@ async function refresh() {
   try {
     const view = await request(apiPath([page, name]));
     if (requestId !== lastRequestId) return;
+    if (view.trimmed) {
+      location.replace(`#/search/${encodeURIComponent(view.trimmed)}`);
+      return;
+    }
     if (view.redirect) {
       location.replace(`#/${view.redirect}/${name}`);
       return;
@@ -126,7 +130,8 @@ document.addEventListener("listselection", refresh);
 
 filter.addEventListener("input", () => {
   clearTimeout(typingTimer);
-  typingTimer = setTimeout(() => select("find", filter.value.trim()), TYPING_PAUSE_MS);
+  const isIdentity = currentRoute()[0] === "workflows";
+  typingTimer = setTimeout(() => select("find", isIdentity ? filter.value : filter.value.trim()), TYPING_PAUSE_MS);
 });
 
 window.addEventListener("hashchange", () => {
@@ -145,7 +150,7 @@ window.addEventListener("hashchange", () => {
 
 document.getElementById("find").addEventListener("submit", (event) => {
   event.preventDefault();
-  location.hash = `#/search/${encodeURIComponent(document.getElementById("name").value.trim())}`;
+  location.hash = `#/search/${encodeURIComponent(document.getElementById("name").value)}`;
 });
 
 document.getElementById("skip").addEventListener("click", () => (document.getElementById("heading") ?? main).focus());

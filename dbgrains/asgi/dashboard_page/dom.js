@@ -4,9 +4,13 @@ import { h } from "./elements.js";
 
 export const main = document.getElementById("main");
 
+// A reused button would keep the focus, so that Enter could delete a run instead of signalling it.
+const isOtherAction = (old, fresh) =>
+  old.nodeName === "BUTTON" && old.ariaLabel !== fresh.ariaLabel && old.textContent !== fresh.textContent;
+
 // Patches `old` to match `fresh`. Reusing the elements preserves the focus and scroll position.
 function morph(old, fresh) {
-  if (old.nodeName !== fresh.nodeName) {
+  if (old.nodeName !== fresh.nodeName || isOtherAction(old, fresh)) {
     old.replaceWith(fresh);
     return;
   }
@@ -26,7 +30,7 @@ function morph(old, fresh) {
 }
 
 // Re-renders `main`. The focus follows its link or button when rows move, so that Enter acts on what the user saw. If
-// that element is gone, the next one in the list gets the focus.
+// that element is gone, the next one in the list gets the focus, or else the heading.
 export function patchMain(content) {
   const labelOf = (element) => element.getAttribute("href") ?? element.getAttribute("aria-label");
   const focused = document.activeElement;

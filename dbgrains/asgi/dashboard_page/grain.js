@@ -129,7 +129,7 @@ function grainCard(view, hasActions, title = null) {
             : null,
         ]
       : null,
-    hasActions && report?.token
+    hasActions && report?.token && report.takes_commands
       ? h("p", {}, h("button", { "aria-label": `Deactivate ${name}`, onclick: deactivate }, "Deactivate"))
       : null,
   );

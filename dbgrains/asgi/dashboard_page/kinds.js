@@ -2,9 +2,9 @@
 
 import { h } from "./elements.js";
 import { fromReports } from "./problems.js";
-import { cutNotice, findText } from "./selection.js";
+import { cutNotice, matchesFilter } from "./selection.js";
 import { expandableList, folded, table } from "./tables.js";
-import { duration, grain, grains, heading, member as memberLabel, number, rate } from "./texts.js";
+import { counted, duration, grain, grains, heading, member as memberLabel, number, rate } from "./texts.js";
 import { workflowRates } from "./workflows.js";
 
 export const kindsPage = (view) => [heading("Kinds"), fromReports(view, () => kindsContent(view))];
@@ -12,8 +12,8 @@ export const kindsPage = (view) => [heading("Kinds"), fromReports(view, () => ki
 const plainName = (name) => h("span", { class: "name" }, name);
 
 function kindsContent(view) {
-  const kinds = view.kinds.filter((kind) => kind.name.includes(findText()));
-  const methods = view.methods.filter((row) => `${row.kind}.${row.method}`.includes(findText()));
+  const kinds = view.kinds.filter((kind) => matchesFilter(kind.name));
+  const methods = view.methods.filter((row) => matchesFilter(`${row.kind}.${row.method}`));
   const internal = new Set(view.application.internal_kinds);
   const callsTable = (rows, title, cell) =>
     rows.length
@@ -39,7 +39,7 @@ function kindsContent(view) {
       "p",
       { class: "quiet" },
       view.measured_s
-        ? `Calls completed in the last ${number(view.measured_s)} seconds. Running calls are on the `
+        ? `Calls completed in the last ${counted(view.measured_s, "second")}. Running calls are on the `
         : "Collecting data. Running calls are on the ",
       h("a", { href: "#/" }, "Cluster page"),
       ". An error with a code, such as sold_out, or with keep_class counts as a rejection.",

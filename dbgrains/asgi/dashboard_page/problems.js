@@ -2,7 +2,7 @@
 
 import { h } from "./elements.js";
 import { JOB_PROBLEMS, problemCount } from "./reminders.js";
-import { duration, grain, member as memberLabel, number } from "./texts.js";
+import { counted, decoded, duration, grain, member as memberLabel, number, plural } from "./texts.js";
 import { isWorkflow, runProblems } from "./workflows.js";
 
 const LOOP_LAG_MAX_S = 0.25;
@@ -48,7 +48,7 @@ const MEMBER_PROBLEMS = [
     (member, members) =>
       member.members !== null &&
       member.members !== members.length &&
-      `sees ${member.members} ${member.members === 1 ? "member" : "members"}, not ${members.length}`,
+      `sees ${counted(member.members, "member")}, not ${members.length}`,
     "have a different membership view",
   ],
   [
@@ -102,7 +102,7 @@ function mixedVersions(view) {
       "li",
       {},
       h("b", {}, "Mixed versions"),
-      `: ${older.length} of ${view.members.length} members run an earlier deployment of `,
+      `: ${older.length} of ${view.members.length} members ${plural(older.length, "runs", "run")} an earlier deployment of `,
       `${kinds.slice(0, 3).join(", ")}${kinds.length > 3 ? " and others" : ""}: `,
       names,
       older.length > 5 ? ` and ${older.length - 5} more` : "",
@@ -122,7 +122,7 @@ function failedMembers(view) {
         member.is_replaced ? ". Another member has joined since" : "",
       ),
     );
-  if (view.lost.length > 5) lines.push(h("li", {}, `${view.lost.length - 5} more members failed`));
+  if (view.lost.length > 5) lines.push(h("li", {}, `${counted(view.lost.length - 5, "more member")} failed`));
   return lines;
 }
 
@@ -135,7 +135,7 @@ function bottleneck(blocker) {
       ? [victim, " is waiting for it"]
       : blocker.waiting
         ? [
-            `${number(blocker.waiting)} ${blocker.waiting === 1 ? "is" : "are"} waiting for it`,
+            `${counted(blocker.waiting, "is", "are")} waiting for it`,
             victim ? [", ", victim, ` the longest: ${duration(blocker.victim.runs_for_s)}`] : "",
           ]
         : null;
@@ -168,14 +168,19 @@ function failingCalls(view) {
       h("li", {}, `${row.name} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`),
     );
   if (lines.length <= 5) return lines;
-  return [...lines.slice(0, 5), h("li", {}, h("a", { href: "#/kinds" }, `${lines.length - 5} more methods fail`))];
+  return [
+    ...lines.slice(0, 5),
+    h("li", {}, h("a", { href: "#/kinds" }, counted(lines.length - 5, "more method fails", "more methods fail"))),
+  ];
 }
 
 // The counter includes dead letters that were redelivered long ago, so only a recent rise is a problem.
-function failingSubscribers({ history }) {
+function failingSubscribers({ history, dead_letters: [latest] }) {
   const hasRisen = history.some((point) => point.dead_lettered < history.at(-1).dead_lettered);
   const link = h("a", { href: "#/extensions" }, "Subscribers have failed: there are new dead letters");
-  return hasRisen ? [h("li", {}, link)] : [];
+  const cause =
+    latest && `. The latest is from topic ${latest.topic} to ${decoded(latest.subscriber)}: ${latest.error}`;
+  return hasRisen ? [h("li", {}, link, cause)] : [];
 }
 
 export function problemList(view) {
@@ -230,5 +235,10 @@ export function fromReports({ members }, content) {
   const silent = members.filter((member) => member.error).length;
   const notice = (text) => h("ul", { class: "news" }, h("li", {}, text));
   if (silent === members.length) return notice("No member has answered, so there is nothing to show.");
-  return [silent ? notice(`Partial: ${silent} of ${members.length} members have not answered.`) : null, content()];
+  return [
+    silent
+      ? notice(`Partial: ${silent} of ${members.length} members ${plural(silent, "has", "have")} not answered.`)
+      : null,
+    content(),
+  ];
 }

@@ -31,12 +31,12 @@ export function remindersPage(view) {
     heading(
       `Failed jobs and reminders${view.totals.failed ? `: ${failedCount}` : ""}${findText() ? " (filtered)" : ""}`,
     ),
-    view.failed.length
+    view.retry_command && (view.failed.length < view.totals.failed || view.failed.some((row) => !row.is_handled))
       ? [
           h(
             "p",
             { class: "quiet" },
-            "They have no attempts left. This command retries all without on_failure. Add your --redis or --postgres option:",
+            `They have no attempts left. This command retries all ${findText() ? "matches " : ""}without on_failure. Add your --redis or --postgres option:`,
           ),
           block("Command", retryCommand(view)),
         ]

@@ -28,7 +28,7 @@ const FILTERS = {
   extensions: "Filter topics",
   topic: "Filter subscribers",
   reminders: "Filter by grain, method, group or error",
-  workflows: "Runs of one identity",
+  workflows: "Runs of one exact identity",
 };
 
 // The current page and its URL-encoded grain name. The user may have edited the URL.

@@ -10,6 +10,7 @@ const QUERY = /\?((?:find|rows)=[^?]*)$/;
 export const pageUrl = () => location.hash.replace(QUERY, "");
 export const selection = () => new URLSearchParams(QUERY.exec(location.hash)?.[1]);
 export const findText = () => selection().get("find") ?? "";
+export const matchesFilter = (text) => text.toUpperCase().includes(findText().toUpperCase());
 
 export function select(name, value) {
   const query = selection();

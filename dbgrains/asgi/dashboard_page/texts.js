@@ -3,6 +3,8 @@
 import { h } from "./elements.js";
 
 export const number = (value, digits = 0) => (value ?? 0).toLocaleString("en", { maximumFractionDigits: digits });
+export const plural = (count, one, many = `${one}s`) => (Math.round(count) === 1 ? one : many);
+export const counted = (count, one, many) => `${number(count)} ${plural(count, one, many)}`;
 export const rate = (value) => (value === null || value === undefined ? "" : number(value, value < 10 ? 1 : 0));
 export const time = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");
 

@@ -2,9 +2,9 @@
 
 import { h } from "./elements.js";
 import { fromReports } from "./problems.js";
-import { cutNotice, findText } from "./selection.js";
+import { cutNotice, findText, matchesFilter } from "./selection.js";
 import { expandableList, table } from "./tables.js";
-import { block, decoded, grain, heading, member as memberLabel, number } from "./texts.js";
+import { block, counted, decoded, grain, heading, member as memberLabel, number, when } from "./texts.js";
 
 // Descriptions of the topic statistics. Other extensions' statistics show only their names.
 const TOPIC_METRICS = {
@@ -23,6 +23,30 @@ const TOPIC_METRICS = {
 
 export const extensionsPage = (view) => [heading("Topics"), fromReports(view, () => topicsContent(view))];
 
+const topicLink = (name) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(name)}` }, name);
+
+function deadLetters(rows, command) {
+  if (!rows.length) return null;
+  const columns = [
+    ["topic", (row) => topicLink(row.topic)],
+    ["subscriber", (row) => h("span", { class: "name" }, decoded(row.subscriber))],
+    ["count", (row) => number(row.count), { number: true }],
+    ["latest", (row) => when(row.at * 1e6), { number: true, extra: true }],
+  ];
+  return [
+    h("h2", {}, "Recent dead letters"),
+    expandableList("dead letters", rows, (visible) =>
+      table(columns, visible, (row) => h("span", { class: "bad" }, row.error)),
+    ),
+    h(
+      "p",
+      { class: "quiet" },
+      "The counts include redelivered messages, and reset when a member restarts. To list the remaining ones:",
+    ),
+    block("Command for dead letters", command),
+  ];
+}
+
 function topicsContent(view) {
   const active = view.figures.Topics?.topics ?? 0;
   const notice = view.partial.includes("topics")
@@ -40,10 +64,7 @@ function topicsContent(view) {
           (visible) =>
             table(
               [
-                [
-                  "topic",
-                  ({ row }) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(row.name)}` }, row.name),
-                ],
+                ["topic", ({ row }) => topicLink(row.name)],
                 ["subscribers", ({ row }) => number(row.subscribers), { number: true }],
                 ["lag", ({ row }) => number(row.unfinished), { number: true }],
                 ["retained", ({ row }) => number(row.kept), { number: true, extra: true }],
@@ -54,6 +75,7 @@ function topicsContent(view) {
           notice,
         )
       : h("p", { class: "quiet" }, findText() ? "No active topic matches." : "No topic is active."),
+    deadLetters(view.dead_letters, view.dead_letters_command),
     metrics.map(([name, values]) => [
       h("h2", {}, name === "Topics" ? "All topics" : name),
       h(
@@ -74,11 +96,11 @@ function topicsContent(view) {
 }
 
 export function topicPage(view) {
-  const subscribers = view.subscribers.filter((row) => decoded(row.name).includes(findText()));
+  const subscribers = view.subscribers.filter((row) => matchesFilter(decoded(row.name)));
   const notice =
     subscribers.length < view.subscribers_count
       ? cutNotice(
-          `Showing ${number(subscribers.length)} of ${number(view.subscribers_count)} subscribers, by lag. Filter to find others.`,
+          `Showing ${number(subscribers.length)} of ${counted(view.subscribers_count, "subscriber")}, by lag. Filter to find others.`,
         )
       : null;
   const retained = Number(view.last.split("-")[1]) - view.first + 1;
@@ -87,7 +109,7 @@ export function topicPage(view) {
     h(
       "p",
       {},
-      `Subscribers: ${number(view.subscribers_count)}. Retained messages: ${view.first ? `${number(retained)}, with ${number(view.size_bytes)} bytes` : "none"}. Last position: ${view.last}. `,
+      `Subscribers: ${number(view.subscribers_count)}. Retained messages: ${view.first ? `${number(retained)}, with ${counted(view.size_bytes, "byte")}` : "none"}. Last position: ${view.last}. `,
       grain("dbgrains.topic", view.topic, "Topic grain"),
     ),
     subscribers.length
@@ -112,6 +134,10 @@ export function topicPage(view) {
           "+ The subscriber has timed out. Its process may still hold messages that the topic no longer counts.",
         )
       : null,
-    view.first ? [h("p", {}, "To read its messages:"), block("Command", `${view.command} --from first`)] : null,
+    deadLetters(
+      view.dead_letters.filter((row) => matchesFilter(decoded(row.subscriber))),
+      view.dead_letters_command,
+    ),
+    view.first ? [h("p", {}, "To read its messages:"), block("Command", view.command)] : null,
   ];
 }

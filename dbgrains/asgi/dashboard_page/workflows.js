@@ -3,10 +3,10 @@
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
 import { toJson } from "./json.js";
-import { findText } from "./selection.js";
+import { findText, matchesFilter } from "./selection.js";
 import { askForSignal } from "./signal.js";
 import { table } from "./tables.js";
-import { block, duration, grain, heading, nameOf, number, rate, when } from "./texts.js";
+import { block, counted, duration, grain, heading, nameOf, number, rate, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
 
 const STATES = [
@@ -36,6 +36,7 @@ const COMMANDS = [
     title: "Retry",
     command: "retry_failed",
     states: ["failed"],
+    isUseless: (view) => view.retry_refusal,
     effect:
       "The step that ended it gets all its attempts again. Check first that no other code has compensated for it.",
     reply: "Retrying",
@@ -43,7 +44,8 @@ const COMMANDS = [
   {
     title: "Cancel",
     states: UNFINISHED,
-    effect: "Its cleanup steps still run.",
+    isUseless: (view) => view.is_cancelling,
+    effect: "Its cleanup steps still run, so the cancellation waits while it is blocked or paused.",
     reply: "Requested the cancellation of",
   },
   {
@@ -73,7 +75,7 @@ export const isWorkflow = (view, kind) => view.application.workflows.some(({ nam
 
 // The section for the Kinds page. The counts arrive later than the rates.
 export function workflowRates({ application, run_problems: counts }) {
-  const workflows = application.workflows.filter(({ name }) => name.includes(findText()));
+  const workflows = application.workflows.filter(({ name }) => matchesFilter(name));
   if (!workflows.length) return null;
   const runs = (state) => [
     `${state} runs`,
@@ -93,15 +95,7 @@ export function workflowRates({ application, run_problems: counts }) {
 export function runProblems(counts) {
   return Object.entries(counts ?? {}).flatMap(([workflow, of]) =>
     PROBLEMS.filter((state) => of[state]).map((state) =>
-      h(
-        "li",
-        {},
-        h(
-          "a",
-          { href: listUrl(workflow, state) },
-          `${number(of[state])} ${state} ${of[state] === 1 ? "run" : "runs"} of ${workflow}`,
-        ),
-      ),
+      h("li", {}, h("a", { href: listUrl(workflow, state) }, `${counted(of[state], `${state} run`)} of ${workflow}`)),
     ),
   );
 }
@@ -171,6 +165,9 @@ function runList({ workflow, state, page }) {
 
 export function runPage(view) {
   const { run } = view;
+  const hasActions = view.has_actions && view.takes_commands;
+  const applies = ({ states, isUseless }) =>
+    (states.includes(run.state) || states.includes(run.cause)) && !isUseless?.(view);
   const [problem, ...traceback] = run.problem.split("\n");
   const button = ({ title, command = title.toLowerCase(), effect, reply }) =>
     h(
@@ -215,11 +212,11 @@ export function runPage(view) {
         grain(view.kind, view.identity),
         view.parent ? [", started by ", runLink(view.parent)] : null,
       ),
-      view.has_actions && UNFINISHED.includes(run.state) ? signalButton : null,
-      view.has_actions
-        ? COMMANDS.filter((one) => one.states.includes(run.state) || one.states.includes(run.cause)).map(button)
-        : null,
+      hasActions && UNFINISHED.includes(run.state) ? signalButton : null,
+      hasActions ? COMMANDS.filter(applies).map(button) : null,
     ),
+    view.is_cancelling ? h("p", {}, h("b", {}, "Cancellation requested."), ` ${view.cancellation_delay}`) : null,
+    view.retry_refusal ? h("p", { class: "quiet" }, `The ${view.retry_refusal}.`) : null,
     run.problem
       ? h(
           "ul",

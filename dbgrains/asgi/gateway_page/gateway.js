@@ -9,6 +9,8 @@ const DEPTH_MAX = 6; // schemas can be recursive
 const EVENTS_SHOWN_MAX = 1000;
 const STREAMS_MAX = 4; // a browser opens only six connections to a server, and other calls would wait for one
 
+const REFERENCE = "A grain: its kind and its identity"; // as in asgi/openapi.py
+
 const FORMAT_EXAMPLES = {
   __proto__: null,
   date: "2030-01-31",
@@ -37,6 +39,10 @@ function typeOf(schema, depth = 0) {
   if (choices) return choices.map((one) => typeOf(one, depth + 1)).join(" or ");
   if ("const" in schema) return toJson(schema.const);
   if (schema.enum) return schema.enum.map((one) => toJson(one)).join(" or ");
+  if (schema.prefixItems) {
+    const items = `[${schema.prefixItems.map((one) => typeOf(one, depth + 1)).join(", ")}]`;
+    return schema.description === REFERENCE ? `reference to a grain: ${items}` : items;
+  }
   if (schema.type === "array") return schema.items ? `list of ${typeOf(schema.items, depth + 1)}` : "list";
   if (Array.isArray(schema.type)) return schema.type.join(" or ");
   return schema.format ? `${schema.type} (${schema.format})` : (schema.type ?? schema.title ?? "anything");
@@ -87,7 +93,9 @@ function fieldsOf(schema) {
       h("td", {}, one.description ?? ""),
     ),
   );
-  return rows.length ? h("table", {}, h("tbody", {}, rows)) : h("p", { class: "quiet" }, "It takes no arguments.");
+  return rows.length
+    ? h("table", { class: "fields" }, h("tbody", {}, rows))
+    : h("p", { class: "quiet" }, "It takes no arguments.");
 }
 
 // --- calls -------------------------------------------------------------------------------------------------
@@ -206,6 +214,8 @@ function search() {
   for (const one of document.querySelectorAll("[data-name]")) one.hidden = !one.dataset.name.includes(wanted);
   for (const section of document.querySelectorAll("[data-kind]"))
     section.hidden = !section.querySelector("details:not([hidden])");
+  const hasNoMatch = wanted && !document.querySelector("[data-name]:not([hidden])");
+  document.getElementById("no-match").textContent = hasNoMatch ? "No method matches." : "";
 }
 
 let shownPaths = null;
@@ -237,6 +247,7 @@ async function run() {
       ),
       classes() ?? "",
     );
+    search();
   } catch (error) {
     status.className = "bad";
     status.textContent = `There is no description: ${error.message}`;

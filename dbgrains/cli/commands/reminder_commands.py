@@ -1,7 +1,7 @@
 """`dbgrains jobs` and `dbgrains reminders`: list scheduled and failed entries, and retry or remove them."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
 from typing import Annotated, Final, Literal
@@ -40,12 +40,15 @@ GROUPS_SHOWN: Final = 20
 Noun = Literal["reminder", "job"]
 """The word for a command's entries. Jobs are stored as reminders, so "reminder" covers both."""
 
+type _Select = Callable[..., Awaitable[list[ReminderRow]]]
+"""`read_reminders` with the command's filters."""
+
 _HELP: Final = """{summary}
 
 Failed entries come first, then the others by due time in UTC.
 
 A second table has the backlog: the due jobs, reminders and runs of all kinds that wait to start, for the oldest and the
-largest groups. It is up to 15 seconds old. --failed, --kind and --json omit it.
+largest groups. It is up to 15 seconds old. --failed, --kind, --containing and --json omit it.
 
 An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 
@@ -66,6 +69,13 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
         address: Address,
         failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
         kind: Annotated[str, typer.Option("--kind", help="Only entries stored by, or sent to, this kind.")] = "",
+        containing: Annotated[
+            str,
+            typer.Option(
+                metavar="TEXT",
+                help="Only entries with this text in their grain, name, method, group or error. Ignores case.",
+            ),
+        ] = "",
         limit: Annotated[
             int | None,
             typer.Option(
@@ -90,16 +100,17 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
         ] = "",
         give_up_all: Annotated[
             bool,
-            typer.Option("--give-up-failed", help="Remove all failed entries, optionally of one --kind."),
+            typer.Option("--give-up-failed", help="Remove all failed entries. --kind and --containing apply."),
         ] = False,
         retry_all: Annotated[
             bool,
             typer.Option(
-                "--retry-failed", help="Retry all failed entries without on_failure, optionally of one --kind."
+                "--retry-failed", help="Retry all failed entries without on_failure. --kind and --containing apply."
             ),
         ] = False,
         as_json: AsJson = False,
     ) -> None:
+        select = partial(read_reminders, kind=kind, only_jobs=noun == "job", containing=containing)
         if retry:
             asked = _parse_entry("--retry", retry)
             is_good = carry_out(lambda: _retry(address, asked), as_json=as_json)
@@ -109,13 +120,12 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
             is_good = carry_out(lambda: _give_up(address, asked), as_json=as_json)
             _show_one(asked, "Removed", noun, found=is_good, as_json=as_json)
         elif retry_all or give_up_all:
-            _change_failed(address, noun, kind, limit or 0, retries=retry_all, as_json=as_json)
+            _change_failed(address, noun, select, limit or 0, retries=retry_all, as_json=as_json)
             is_good = True
         else:
             shown_max = SHOWN if limit is None else limit
-            read = partial(
-                _read, address, noun, kind, shown_max, failed=failed, with_backlog=not (failed or kind or as_json)
-            )
+            with_backlog = not (failed or kind or containing or as_json)
+            read = partial(_read, address, select, shown_max, failed=failed, with_backlog=with_backlog)
             rows, has_more, backlog = carry_out(read, as_json=as_json)
             _show_list(address, noun, rows, as_json=as_json)
             if has_more and not as_json:
@@ -141,10 +151,10 @@ def _show_one(asked: RetryReminder, action: str, missing: str, *, found: bool, a
         say(f"{action} {asked.name!r} of {grain}." if found else f"{grain} has no {missing} {asked.name!r}.")
 
 
-def _change_failed(address: Address, noun: Noun, kind: str, limit: int, *, retries: bool, as_json: bool) -> None:
+def _change_failed(address: Address, noun: Noun, select: _Select, limit: int, *, retries: bool, as_json: bool) -> None:
     """Retry or remove up to `limit` failed entries, or with 0 all of them."""
     request = RetryReminder if retries else partial(GiveUpReminder, if_failed=True)
-    done, handled = carry_out(lambda: _ask_about_failed(address, noun, kind, limit, request), as_json=as_json)
+    done, handled = carry_out(lambda: _ask_about_failed(address, select, limit, request), as_json=as_json)
     if as_json:
         show_json([_as_json(row) for row in done])
     else:
@@ -204,28 +214,27 @@ def _parse_entry(option: str, text: str) -> RetryReminder:
 
 
 async def _read(
-    address: Address, noun: Noun, kind: str, limit: int, *, failed: bool, with_backlog: bool
+    address: Address, select: _Select, limit: int, *, failed: bool, with_backlog: bool
 ) -> tuple[list[ReminderRow], bool, BacklogReport | None]:
     """Return up to `limit` entries, or with 0 all of them, whether there are more, and the backlog."""
     read_max = limit + 1 if limit else 0
     async with observing(address) as observer:
-        found = await read_reminders(observer.cluster, kind, read_max, failed=True, only_jobs=noun == "job")
+        found = await select(observer.cluster, limit=read_max, failed=True)
         if not failed:
-            found += await read_reminders(observer.cluster, kind, read_max, failed=False, only_jobs=noun == "job")
+            found += await select(observer.cluster, limit=read_max, failed=False)
         backlog = (await read_job_problems(observer.cluster))[0].backlog if with_backlog else None
     return found[: limit or None], 0 < limit < len(found), backlog
 
 
 async def _ask_about_failed(
     address: Address,
-    noun: Noun,
-    kind: str,
+    select: _Select,
     limit: int,
     request: Callable[[str, str, str], RetryReminder | GiveUpReminder],
 ) -> tuple[list[ReminderRow], set[ReminderRow]]:
     """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
-        failed = await read_reminders(observer.cluster, kind, limit=0, failed=True, only_jobs=noun == "job")
+        failed = await select(observer.cluster, limit=0, failed=True)
         if limit:  # a retry skips jobs with `on_failure`, so they come last, or they would use up the limit
             failed = sorted(failed, key=lambda row: request is RetryReminder and row.is_handled)[:limit]
         done = await ask_about_failed(observer.cluster, failed, request)

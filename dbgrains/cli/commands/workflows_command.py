@@ -31,7 +31,7 @@ from dbgrains.cli.output import (
 from dbgrains.cli.past_time import parse_past_time
 from dbgrains.errors import ActivationFailedError, ClusterStateError, ConfigError, DbgrainsError, GrainError
 from dbgrains.workflows.listing.search import CAUSES, FILTERS, STATES, Filter, state_named
-from dbgrains.workflows.operations.client import ALARMS, RunInspector, signal_value
+from dbgrains.workflows.operations.client import ALARMS, RunInspector, cancellation_delay, signal_value
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, RunRow, Timeline
 from dbgrains.workflows.operations.selection import Selection
 
@@ -267,6 +267,7 @@ async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Repor
         "Run": run.id,
         "State": f"{run.state} ({run.cause})" if run.cause else run.state,
         "Problem": run.problem,
+        "Cancel": (cancellation_delay(run.state, "--terminate") or "Requested.") if timeline.is_cancelling else "",
         "Parent": timeline.parent,
         "Started": _time(run.started_at),
         _DUE.get(run.state, "Kept until"): _time(timeline.due_at),
@@ -296,10 +297,13 @@ def _history(timeline: Timeline) -> FittingTable:
 
 
 async def _change(runs: RunInspector, *, run_id: str, command: Command) -> _Report:
-    changed = await runs.change(run_id, command, asked_by=who_asks())
+    reply = await runs.change(run_id, command, asked_by=who_asks())
     done, skipped = _REPLIES[command]
-    text = (done if changed else skipped).format(run_id)
-    return _Report({"id": run_id, "changed": changed}, [text], has_problem=not changed)
+    data: dict[str, object] = {"id": run_id, "changed": reply.changed}
+    text = (done if reply.changed else skipped).format(run_id)
+    if delay := cancellation_delay(reply.state, "--terminate"):
+        data["note"], text = delay, f"{text} {delay}"
+    return _Report(data, [text], has_problem=not reply.changed)
 
 
 async def _change_selected(
@@ -322,10 +326,12 @@ class Repair:
     changed: list[str] = field(default_factory=list)
     problems: dict[str, str] = field(default_factory=dict)
     untried: list[str] = field(default_factory=list)
+    notes: dict[str, str] = field(default_factory=dict)
+    """For the changed runs whose cancellation waits."""
 
     def lines(self) -> list[str]:
         total = len(self.changed) + len(self.problems) + len(self.untried)
-        lines = [f"{run_id}: {problem}" for run_id, problem in self.problems.items()]
+        lines = [f"{run_id}: {text}" for run_id, text in (self.notes | self.problems).items()]
         lines.append(f"Changed {len(self.changed):,} of {counted(total, 'run')}.")
         if self.untried:
             lines.append(f"Stopped before the last {len(self.untried):,}. Fix the error above, and repeat the command.")
@@ -347,7 +353,10 @@ async def change_all(runs: RunInspector, run_ids: list[str], command: Command) -
     async def change(run_id: str) -> bool:
         """False to stop."""
         try:
-            if await runs.change(run_id, command, asked_by=asked_by):
+            reply = await runs.change(run_id, command, asked_by=asked_by)
+            if delay := cancellation_delay(reply.state, "--terminate"):
+                repair.notes[run_id] = delay
+            if reply.changed:
                 repair.changed.append(run_id)
             else:
                 repair.problems[run_id] = "the command does not apply to its state"

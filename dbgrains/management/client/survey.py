@@ -29,6 +29,7 @@ from dbgrains.management.member.messages import (
     TopicRow,
     TurnRow,
 )
+from dbgrains.model.dead_letter_summary import DeadLetterSummary
 from dbgrains.model.identity import is_system_kind
 lazy from dbgrains.management.client.inspector import Inspector
 lazy from dbgrains.model.topology import Member
@@ -89,6 +90,8 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
 
     evicted: int = 0
     """The grains that it has evicted at a limit since it joined."""
+
+    takes_commands: bool = True
 
 
 class KindView(msgspec.Struct, frozen=True):
@@ -154,6 +157,9 @@ class ClusterView(msgspec.Struct, frozen=True):
     figures: dict[str, dict[str, float]]
     topics: list[Placed]
     """The topics with the most lag."""
+
+    dead_letters: list[DeadLetterSummary]
+    """The newest first. A topic that has moved may have a summary from each of its members."""
 
     partial: list[str]
     """The names of the lists that may be truncated, among `kinds`, `methods`, `topics` and `bottlenecks`."""
@@ -313,6 +319,7 @@ def merged(
         events=events,
         figures=figures,
         topics=_top_rows(topics, topics_max),
+        dead_letters=sorted((row for report in reports for row in report.dead_letters), key=lambda row: -row.at),
         partial=[name for name, is_partial in cut.items() if is_partial],
         lost=find_lost_members(events, {member.id for member in responses}, at),
         bottlenecks=blockers[:GRAINS_MAX],

@@ -25,7 +25,9 @@ from dbgrains.management.member.messages import (
     TopicRow,
     TurnRow,
 )
+from dbgrains.model.dead_letter_summary import DeadLetterSummary
 from dbgrains.process.process_memory import MemoryLimit, resident_bytes, tightest_limit
+from dbgrains.util.text_filter import contains
 from dbgrains.version import __version__
 lazy from dbgrains.actor.system import ActorSystem
 lazy from dbgrains.core.cluster.cluster import CoreCluster
@@ -47,7 +49,7 @@ def report_activity(
     asked: ReportActivity, cluster: CoreCluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
 ) -> ActivityReport:
     calls, rows_max = meter.figures(), min(asked.rows_max, ASKED_ROWS_MAX)
-    methods = [row for row in calls.methods if asked.containing in f"{row.kind}.{row.method}"]
+    methods = [row for row in calls.methods if contains(f"{row.kind}.{row.method}", asked.containing)]
     memory = tightest_limit() or MemoryLimit(0, 0)
     kinds = [
         KindRow(name, active=len(hosted.active), changing=len(hosted.pending))
@@ -75,6 +77,8 @@ def report_activity(
         storage_latency_s=renewal_latency_of(cluster.lookup, cluster.provider),
         figures=_figures(cluster),
         topics=_topics(cluster, max(ROWS_MAX, rows_max), asked.containing),
+        dead_letters=_dead_letters(cluster),
+        takes_commands=cluster.config.operator_drain,
         outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],
     )
 
@@ -150,6 +154,11 @@ def _topics(cluster: CoreCluster, count: int, containing: str) -> list[TopicRow]
             topics = busiest(count, containing)
             break
     return [TopicRow(topic.topic, len(topic.subscribers), topic.lag, topic.log.retained_count) for topic in topics]
+
+
+def _dead_letters(cluster: CoreCluster) -> list[DeadLetterSummary]:
+    readers = (getattr(extension, "recent_dead_letters", None) for extension in cluster.extensions)
+    return [summary for read in readers if read is not None for summary in read()]
 
 
 def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:

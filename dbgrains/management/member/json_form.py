@@ -21,8 +21,11 @@ DEPTH_MAX: Final = 12
 HIDDEN: Final = "(not shown)"
 """Replaces the value of a field that is declared with `repr=False`, such as a password."""
 
-_INT_MAX: Final = 2**53 - 1
-"""JavaScript would round larger numbers."""
+_SAFE_INTEGERS: Final = range(1 - 2**53, 2**53)
+"""Many readers of JSON round other integers."""
+
+_MESSAGE_INTEGERS: Final = range(-(2**63), 2**64)
+"""The integers that a message can carry."""
 
 _OVERHEAD_CHARACTERS: Final = 8
 """The characters charged for each value in addition to its text, for brackets and separators."""
@@ -31,7 +34,8 @@ _OVERHEAD_CHARACTERS: Final = 8
 class JsonForm:
     """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing,
     or only bytes with `shortens_bytes`. `hides_secrets` hides all fields that `dbgrains state get` masks, and not only
-    those with `repr=False`. The values under `hidden_keys` are hidden in every dict.
+    those with `repr=False`. The values under `hidden_keys` are hidden in every dict. `has_exact_reader` leaves
+    integers of up to 64 bits as numbers.
     """
 
     def __init__(
@@ -41,11 +45,13 @@ class JsonForm:
         shortens_bytes: bool = False,
         hides_secrets: bool = False,
         hidden_keys: Set[str] = frozenset(),
+        has_exact_reader: bool = False,
     ) -> None:
         limits = (sys.maxsize,) * 4 if characters is None else (characters, ITEMS_MAX, TEXT_MAX, DEPTH_MAX)
         self._characters_left, self._items_max, self._text_max, self._depth_max = limits
         self._bytes_max = (TEXT_MAX if shortens_bytes else self._text_max) // 4
         self._hides_secrets, self._hidden_keys = hides_secrets, hidden_keys
+        self._integers = _MESSAGE_INTEGERS if has_exact_reader else _SAFE_INTEGERS
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
@@ -55,7 +61,7 @@ class JsonForm:
         if value is None or isinstance(value, bool):
             return value
         if isinstance(value, int):
-            return int(value) if abs(value) <= _INT_MAX else self._text(str, value)
+            return int(value) if int(value) in self._integers else self._text(str, value)
         if isinstance(value, float):
             return float(value) if abs(value) < float("inf") else str(float(value))  # the comparison fails for nan
         if isinstance(value, str):

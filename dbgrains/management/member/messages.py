@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
+from dbgrains.model.dead_letter_summary import DeadLetterSummary
+
 ROWS_MAX: Final = 10
 """The maximum length of each list of grains in an `ActivityReport`."""
 
@@ -183,6 +185,12 @@ class ActivityReport(msgspec.Struct, frozen=True):
     evicted: int = 0
     """The grains that it has evicted at a limit since it joined."""
 
+    dead_letters: list[DeadLetterSummary] = []
+    """The subscribers for which its topics have last produced dead letters."""
+
+    takes_commands: bool = True
+    """See `ClusterConfig.operator_drain`."""
+
 
 class ReportActivation(msgspec.Struct, frozen=True):
     """Request an ActivationReport on one of the member's grains."""
@@ -254,6 +262,8 @@ class ActivationReport(msgspec.Struct, frozen=True):
 
     storage: str = ""
     """The reason why this member cannot activate grains. Empty if it can."""
+
+    takes_commands: bool = True
 
 
 class ReportState(msgspec.Struct, frozen=True):

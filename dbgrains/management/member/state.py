@@ -36,7 +36,7 @@ async def report_stored(hosted: HostedKind, identity: str, system: ActorSystem) 
 
 
 def _row(state: StateSeen, characters: int) -> StateRow:
-    form = JsonForm(characters, hides_secrets=True, hidden_keys=state.hidden_keys)
+    form = JsonForm(characters, hides_secrets=True, hidden_keys=state.hidden_keys, has_exact_reader=True)
     value = form.of(state.value)
     shortened = "An ellipsis (…) marks what was truncated." if form.is_shortened else ""
     return StateRow(state.name, value, " ".join(filter(None, (form.of(state.note), shortened))))

@@ -72,6 +72,8 @@ class ShowRun(msgspec.Struct, frozen=True):
 
     kind: str
     run_id: str
+    checks_retry: bool = False
+    """True to replay a failed run for `Timeline.retry_refusal`."""
 
 
 class ShowRunWithValues(ShowRun, frozen=True):
@@ -108,6 +110,11 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     """The number of earlier rows that are not in `rows`."""
     arguments: object
     result: object
+    is_cancelling: bool = False
+    """True from a request to cancel the run until its end."""
+    retry_refusal: str = ""
+    """The reason why a failed run cannot be retried, if that was checked."""
+    takes_commands: bool = True
 
 
 class ChangeRun(msgspec.Struct, frozen=True):
@@ -129,3 +136,5 @@ class SignalRun(msgspec.Struct, frozen=True):
 class RunChanged(msgspec.Struct, frozen=True):
     changed: bool
     """False if the command does not apply to the run's state."""
+    state: RunState | None = None
+    """The run's state after a request to cancel it."""

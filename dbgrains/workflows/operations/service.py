@@ -2,8 +2,11 @@
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from dbgrains.config import Action
 from dbgrains.core.cluster.internals import internals
@@ -40,7 +43,7 @@ from dbgrains.workflows.operations.messages import (
     Timeline,
     UnhostedCounts,
 )
-from dbgrains.workflows.operations.timeline import row_of, timeline_of
+from dbgrains.workflows.operations.timeline import redacted, row_of, timeline_of
 from dbgrains.workflows.operations.values import RunValues
 from dbgrains.workflows.run import WorkflowRun, status_of
 from dbgrains.workflows.run_by_id import run_with_id
@@ -112,23 +115,27 @@ class RunService:
 
     @serves(Action.LOOK, kind_of)
     async def _show(self, request: ShowRun) -> Timeline:
-        return await self._timeline(RunName.parse(request.run_id), None)
+        return await self._timeline(request, None)
 
     @serves(Action.OPERATE, kind_of)
     async def _show_with_values(self, request: ShowRunWithValues) -> Timeline:
         cluster = self._cluster
         if not cluster.config.operator_states:
             raise ClusterStateError(f"member {cluster.member_id} shows no values: ClusterConfig.operator_states is off")
-        name = RunName.parse(request.run_id)
-        return await self._timeline(name, self._hosts.get(name.kind))
+        return await self._timeline(request, self._hosts.get(RunName.parse(request.run_id).kind))
 
-    async def _timeline(self, name: RunName, host: WorkflowHost | None) -> Timeline:
+    async def _timeline(self, request: ShowRun, host: WorkflowHost | None) -> Timeline:
         """Has the run's values if there is a `host` to decode them."""
-        cluster = self._cluster
+        cluster, name = self._cluster, RunName.parse(request.run_id)
         history = await read_history(
             cluster, name.id, None if host is None else partial(RunValues, host, cluster, name)
         )
-        return timeline_of(history, from_us(REMINDERS.require(cluster).store.now_us))
+        timeline = timeline_of(history, from_us(REMINDERS.require(cluster).store.now_us))
+        refusal = ""
+        if request.checks_retry and timeline.run.state == "failed":
+            with suppress(DbgrainsError):  # a member of 0.11.0 lacks the method
+                refusal = await run_with_id(cluster, name.id, Any)._grain.retry_refusal()
+        return replace(timeline, retry_refusal=redacted(refusal), takes_commands=cluster.config.operator_drain)
 
     @serves(Action.OPERATE, kind_of)
     async def _change(self, request: ChangeRun) -> RunChanged:
@@ -136,7 +143,11 @@ class RunService:
         if request.command == "retry_failed":
             return RunChanged(await run.retry(failed=True))
         commands = {"retry": run.retry, "cancel": run.cancel, "terminate": run.terminate, "delete": run.delete}
-        return RunChanged(await commands[request.command]())
+        changed = await commands[request.command]()
+        if changed and request.command == "cancel":
+            with suppress(DbgrainsError):  # the request is stored, and the run may even have expired since
+                return RunChanged(changed, (await run.status()).state)
+        return RunChanged(changed)
 
     @serves(Action.OPERATE, kind_of)
     async def _signal(self, request: SignalRun) -> RunChanged:

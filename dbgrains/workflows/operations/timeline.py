@@ -19,7 +19,7 @@ VALUE_CHARACTERS_MAX: Final = 100_000
 
 def timeline_of(history: History, now: datetime) -> Timeline:
     status = history.status
-    form = JsonForm(VALUE_CHARACTERS_MAX, hides_secrets=True, hidden_keys=history.hidden_keys)
+    form = JsonForm(VALUE_CHARACTERS_MAX, hides_secrets=True, hidden_keys=history.hidden_keys, has_exact_reader=True)
     arguments, result = form.of(history.arguments), form.of(history.result)
     rows = sorted(_rows(history), key=lambda row: row.periods[0].started_at)
     shown = rows[-ROWS_MAX:]
@@ -35,11 +35,12 @@ def timeline_of(history: History, now: datetime) -> Timeline:
         omitted=len(rows) - len(shown),
         arguments=arguments,
         result=result,
+        is_cancelling=not _has_ended(status) and any(event.kind == "cancel" for event in history.events),
     )
 
 
 def row_of(run_id: str, status: WorkflowStatus, cause: str) -> RunRow:
-    return RunRow(run_id, status.state, _redacted(status.problem), status.started_at, status.updated_at, cause)
+    return RunRow(run_id, status.state, redacted(status.problem), status.started_at, status.updated_at, cause)
 
 
 def _rows(history: History) -> Iterator[TimelineRow]:
@@ -58,7 +59,7 @@ def _rows(history: History) -> Iterator[TimelineRow]:
                 attempt.started_at,
                 attempt.ended_at,
                 attempt.outcome or running,
-                _redacted(attempt.error)[:ERROR_LENGTH_MAX],
+                redacted(attempt.error)[:ERROR_LENGTH_MAX],
             )
             for attempt in step.attempts
         ]
@@ -66,7 +67,7 @@ def _rows(history: History) -> Iterator[TimelineRow]:
         yield TimelineRow("step" if step.kind == "function" else "call", name, attempts, len(attempts), step.result)
     for child in history.children:
         period = Period(
-            child.started_at, child.ended_at, child.state or "started", _redacted(child.error)[:ERROR_LENGTH_MAX]
+            child.started_at, child.ended_at, child.state or "started", redacted(child.error)[:ERROR_LENGTH_MAX]
         )
         yield TimelineRow("child", child.run_id, [period])
     for wait in history.waits:
@@ -74,7 +75,7 @@ def _rows(history: History) -> Iterator[TimelineRow]:
         yield TimelineRow("wait", wait.signal, [period])
 
 
-def _redacted(error: str) -> str:
+def redacted(error: str) -> str:
     """A validation error in the application's code quotes its input, whose secrets are still plain strings."""
     return str(without_values(ValueError(error)))
 

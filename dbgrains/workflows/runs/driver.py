@@ -180,8 +180,18 @@ class Driver:
 
     async def retry_failed(self) -> None:
         """Resume a failed run at its failed step. Raises a GrainError with the reason if that is unsafe."""
-        await self._write(await Rewind(self._store, self._open_dry_run, self._run_workflow_code).change())
+        await self._write(await self._rewound())
         await self.resume()
+
+    async def retry_refusal(self) -> str:
+        try:
+            await self._rewound()
+        except GrainError as error:
+            return str(error)
+        return ""
+
+    async def _rewound(self) -> Change:
+        return await Rewind(self._store, self._open_dry_run, self._run_workflow_code).change()
 
     async def end_backoffs(self) -> bool:
         """Start the next attempt of each step that is in a backoff. False if there is none."""

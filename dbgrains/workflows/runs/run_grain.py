@@ -166,6 +166,12 @@ class RunGrain(StoredRun):
             return True
 
     @_request
+    async def retry_refusal(self) -> str:
+        """The error that `retry_failed` would raise, or "". It changes nothing."""
+        async with self._driver.locked():
+            return await self._driver.retry_refusal() if self._existing().state == "failed" else ""
+
+    @_request
     async def delete(self) -> bool:
         """Delete an ended run with its result, even if a parent may still ask for it. False if there is no run."""
         async with self._driver.locked() as record:

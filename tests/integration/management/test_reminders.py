@@ -1,5 +1,6 @@
 """Operators' lists of reminders: internal entries are hidden, and PostgreSQL pages with a cursor."""
 
+import asyncio
 from datetime import timedelta
 
 import pytest
@@ -50,6 +51,25 @@ async def test_internal_entries_need_their_kind_or_error():
         assert await listed(cluster, "cart.buy") == [("cart.buy", "run")]
         await store_entries(cluster, 1, FORGET, error="timed out")
         assert await listed(cluster) == [("cart", "0000"), ("cart", "run")]
+
+
+async def test_record_of_a_limited_group_is_not_listed():
+    has_started, may_end = asyncio.Event(), asyncio.Event()
+
+    class Mailer(Grain):
+        async def send(self) -> None:
+            has_started.set()
+            await may_end.wait()
+
+    async with Cluster("shop", kinds=[Mailer]) as cluster:
+        await cluster.outbox.options(group="mail", concurrency=1).call(cluster.grain(Mailer, "ada").send)
+        await has_started.wait()
+        assert await cluster.reminders.store.get("dbgrains.group/mail", "usage")
+
+        rows, view = await client.read_reminders(cluster, "", 0, failed=False), await client.inspect_reminders(cluster)
+        may_end.set()
+
+    assert [row.method for row in rows] == [row.method for row in view.next] == ["mailer/ada.send"]
 
 
 @pytest.mark.parametrize(("pages", "names", "is_partial"), [(1, [], True), (2, ["run"], False)])

@@ -95,13 +95,15 @@ async def test_top_shows_failing_starts(redis):
     assert view["application"]["workflows"] == [{"name": "account.pay", "starts_per_s": 0}]
 
 
-async def test_new_dead_letters_are_a_problem():
+async def test_new_dead_letters_are_a_problem_with_a_cause(tmp_path):
     class Broken(Grain):
         async def on_receive(self, message: str) -> None:
             raise KeyError(message)
 
     cluster = Cluster(
-        "shop", kinds=[Broken], extensions=[Topics(config=TopicsConfig(deliveries_max=1), keep={"sales": 3600})]
+        "shop",
+        kinds=[Broken],
+        extensions=[Topics(config=TopicsConfig(deliveries_max=1), keep={"sales": 3600, "--redeliver=all": 3600})],
     )
     async with served({}, cluster=cluster) as url, browser_page() as page:
         await cluster.subscribe("sales", cluster.grain(Broken, "a"), guarantee="at_least_once")
@@ -114,3 +116,18 @@ async def test_new_dead_letters_are_a_problem():
             return "new dead letters" in await main.inner_text()
 
         await until(is_reported, timeout=30)
+        await expect(main).to_contain_text("from topic sales to grain:broken/a: KeyError: 'tea'")
+
+        await cluster.subscribe("--redeliver=all", cluster.grain(Broken, "<b>"), guarantee="at_least_once")
+        await cluster.publisher().publish("--redeliver=all", "<i>")
+        await page.get_by_role("link", name="new dead letters").click()
+        await expect(main.get_by_role("row", name="broken/<b>")).to_contain_text("--redeliver=all")
+        await expect(main).to_contain_text("KeyError: '<i>'")
+        await page.screenshot(path=tmp_path / "dead-letters.png")
+
+        command = page.get_by_label("Command for dead letters")
+        await page.get_by_label("Filter topics").fill("REDELIVER=")
+        await expect(command).to_have_text("dbgrains topics --dead-letters --cluster shop -- --redeliver=all")
+        await page.goto(f"{url}#/topic/sales")
+        await expect(main).to_contain_text("KeyError: 'tea'")
+        await expect(command).to_have_text("dbgrains topics sales --dead-letters --cluster shop")

@@ -61,8 +61,12 @@ async def test_all_failed_jobs_are_counted_and_reachable():
         await expect(failures).to_have_count(151)
         await expect(oldest).to_be_in_viewport()
 
-        await page.get_by_label("Filter").fill("m7@")
+        await page.get_by_label("Filter").fill("M7@")
         await expect(failures).to_have_count(1)
+        command = "dbgrains reminders --retry-failed --containing {} --cluster shop"
+        await expect(page.get_by_label("Command")).to_have_text(command.format("M7@"))
+        await page.get_by_label("Filter").fill("<B>no such")
+        await expect(page.get_by_label("Command")).to_have_text(command.format("'<B>no such'"))
 
 
 async def test_every_topic_is_reachable_and_its_lag_falls():
@@ -81,13 +85,20 @@ async def test_every_topic_is_reachable_and_its_lag_falls():
         await expect(main.get_by_role("row", name=re.compile(r"^lag")).get_by_role("cell").nth(1)).to_have_text(falling)
         await page.get_by_role("button", name="Show more").click()
         await expect(main).to_contain_text("Showing 100 of 121 active topics")
-        await page.get_by_label("Filter topics").fill("room/119")
+        await page.get_by_label("Filter topics").fill("Room/119")
         await page.get_by_role("link", name="room/119").click()
         await expect(main).to_contain_text("Subscribers: 0")
         await page.goto(f"{url}#/topic/slow")
         await expect(main.get_by_role("row", name="ada@example.com").get_by_role("cell").nth(1)).to_have_text(falling)
 
+        await page.goto(f"{url}#/topic/slow?find=ADA@")
+        await expect(main.get_by_role("row", name="ada@example.com")).to_be_visible()
+        await page.goto(f"{url}#/kinds?find=MAILER")
+        await expect(main.get_by_role("row", name="mailer.on_receive")).to_be_visible()
+        await expect(main.get_by_role("row", name="customer")).to_be_hidden()
+
         await page.get_by_role("link", name="Kinds").click()
+        await expect(main.get_by_role("row", name="customer")).to_be_visible()
         await expect(main.get_by_role("row", name="mailer.on_receive")).to_be_visible()
         await expect(main.locator("section", has_text="Slowest grains")).to_contain_text("mailer/ada@example.com")
         await expect(main.get_by_role("table").first.get_by_role("link")).to_have_text(["customer"])

@@ -135,6 +135,19 @@ async def test_plots_show_gaps_and_have_text_alternatives():
         await expect(backlog).to_have_accessible_name(re.compile(r": no data$"))
 
 
+async def test_one_of_a_kind_is_singular():
+    turns = [TurnRow("order", "7", "pay", 60.0, 1)]
+    report = report_of("a.1", kinds=[KindRow("order", 1, 0)], running=turns, running_count=1, measured_s=1.02)
+
+    async with served({"cluster": view_of(report)}) as url, browser_page() as page:
+        await page.goto(url)
+        await expect(page.locator(".news li")).to_contain_text(["1 is waiting for it"])
+        await expect(page.locator(".figures span")).to_have_text(["member", "active grain", "turn in progress"])
+
+        await page.get_by_role("link", name="Kinds").click()
+        await expect(page.get_by_role("main")).to_contain_text("in the last 1 second.")
+
+
 async def test_real_backlog_is_plotted():
     async with served({}) as url, browser_page() as page:
         await page.goto(url)

@@ -6,7 +6,7 @@ import re
 import pytest
 from playwright.async_api import expect
 
-from dbgrains import Cluster, Grain, workflow
+from dbgrains import Cluster, Grain, State, workflow
 from dbgrains.asgi.dashboard_search import RUNS_SHOWN
 from tests.multiprocess.asgi.dashboard_server import served
 from tests.support.browser import browser_page, needs_chromium
@@ -99,3 +99,32 @@ async def test_slow_search_shows_loading_hint():
         may_respond.set()
         await expect(page.get_by_text("not active, no stored state")).to_be_visible()
         await expect(page.get_by_text("Loading")).to_be_hidden()
+
+
+async def test_search_ignores_spaces_unless_an_identity_has_them():
+    cluster = Cluster("shop", kinds=[Order])
+    async with served({}, cluster=cluster) as url, browser_page() as page:
+        for identity in (" pad ", "ada"):
+            await cluster.grain(Order, identity).touch()
+        await page.goto(url)
+
+        for typed, identity in ((" pad ", " pad "), (" ada ", "ada")):
+            await search(page, typed)
+            await expect(page.get_by_role("cell")).to_have_text([f"order/{identity}", "active"])
+        for typed, name in (("order/ pad ", "order/ pad "), ("order/ada ", "order/ada")):
+            await search(page, typed)
+            await expect(page.locator("#heading")).to_have_attribute("title", name)
+
+
+async def test_large_integer_in_state_is_a_number():
+    class Meter(Grain, transactional=True):
+        reading = State(int, default=9223372036854775708)
+
+        async def touch(self) -> None: ...
+
+    cluster = Cluster("shop", kinds=[Meter])
+    async with served({}, cluster=cluster, states=True) as url, browser_page() as page:
+        await cluster.grain(Meter, "7").touch()
+        await page.goto(f"{url}#/grain/meter/7")
+
+        await expect(page.get_by_label("State reading")).to_have_text("9223372036854775708")

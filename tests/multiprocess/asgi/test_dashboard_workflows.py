@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from dbgrains import Cluster, Grain, workflow
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, workflow
 from tests.multiprocess.asgi.dashboard_server import served
 from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.invoices_workflow import Invoice, invoice, rates
@@ -110,3 +110,68 @@ async def test_timeline_updates_and_links_to_child():
         await expect(page.get_by_role("main")).to_contain_text("label for secret by ada")
         await page.get_by_role("link", name="order.pack/17/").click()
         await expect(page.get_by_text("started by")).to_be_visible()
+
+
+async def test_cancellation_of_blocked_run_waits_for_terminate(tmp_path):
+    cluster = Cluster("shop", kinds=[Order])
+    async with served({}, cluster=cluster, actions=True) as url, browser_page() as page:
+        run = await run_in(cluster, "blocked")
+        await page.goto(f"{url}#/run/{run.id}")
+        page.on("dialog", lambda dialog: dialog.accept())
+        main, delay = (
+            page.get_by_role("main"),
+            "The cancellation waits while the run is blocked. Terminate ends the run",
+        )
+
+        await main.get_by_role("button", name="Cancel").click()
+
+        await expect(page.get_by_role("status")).to_contain_text(delay)
+        await expect(main).to_contain_text(delay)
+        await expect(main.get_by_role("button")).to_have_text(["Signal", "Retry", "Terminate"])
+        await expect(page.locator("#heading")).to_be_focused()
+        await page.screenshot(path=tmp_path / "cancelling.png")
+
+        await main.get_by_role("button", name="Terminate").click()
+        await expect(main.get_by_role("button")).to_have_text(["Delete"])
+        await expect(main).not_to_contain_text("Cancellation requested")
+
+
+class Loan(Grain):
+    @workflow
+    async def decide(self) -> None:
+        await workflow.wait("verdict", str)
+        raise GrainError("not creditworthy")
+
+
+async def test_run_that_a_signal_declines_has_no_retry_and_no_focus_on_delete(tmp_path):
+    cluster = Cluster("shop", kinds=[Loan])
+    async with served({}, cluster=cluster, actions=True) as url, browser_page() as page:
+        run = await cluster.grain(Loan, "7").decide.start()
+        await page.goto(f"{url}#/run/{run.id}")
+        main = page.get_by_role("main")
+
+        await main.get_by_role("button", name="Signal").click()
+        await page.get_by_label("Value").fill('"no"')
+        await page.get_by_role("button", name="Send", exact=True).click()
+
+        await expect(main.get_by_role("button")).to_have_text(["Delete"])
+        await expect(main).to_contain_text("cannot be retried: no step's error has ended it")
+        await expect(page.locator("#heading")).to_be_focused()
+        await page.screenshot(path=tmp_path / "declined.png")
+
+
+@pytest.mark.parametrize("takes_commands", [True, False])
+async def test_pages_offer_only_commands_that_the_member_takes(takes_commands):
+    cluster = Cluster("shop", kinds=[Order], config=ClusterConfig(operator_drain=takes_commands))
+    async with served({}, cluster=cluster, actions=True) as url, browser_page() as page:
+        run = await run_in(cluster, "waiting")
+        main = page.get_by_role("main")
+
+        for path, text, action, is_offered in (
+            ("", "last host" if takes_commands else "disabled", "Drain", False),
+            (f"run/{run.id}", "Timeline", "Terminate", takes_commands),
+            ("grain/order/17", "Workflow runs", "Deactivate", takes_commands),
+        ):
+            await page.goto(f"{url}#/{path}")
+            await expect(main).to_contain_text(text)
+            await expect(main.get_by_role("button", name=action)).to_have_count(int(is_offered))

@@ -14,7 +14,7 @@ from playwright.async_api import expect
 
 from dbgrains import Cluster, Grain
 from dbgrains.asgi import gateway
-from tests.support.browser import browser_page, needs_chromium
+from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.waiting import until
 from tests.unit.asgi.server import a_server
 
@@ -39,6 +39,8 @@ class Desk(Grain):
 
     async def book(self, at: datetime, guest: UUID, price: Decimal, booking: Booking) -> None: ...
 
+    async def hand_over(self, successor_at_reception: Desk, shift: tuple[int, str] = (1, "early")) -> None: ...
+
     async def count(self) -> int:
         self.calls += 1
         return self.calls
@@ -53,12 +55,12 @@ class Desk(Grain):
 
 
 @asynccontextmanager
-async def opened():
+async def opened(**options):
     """Yields a function that opens the form of a method."""
     async with (
         Cluster("shop", kinds=[Desk]) as cluster,
         a_server(gateway(cluster, kinds=[Desk])) as url,
-        browser_page() as page,
+        browser_page(**options) as page,
     ):
 
         async def form_of(name):
@@ -102,3 +104,25 @@ async def test_replaced_streams_close_and_double_click_calls_once():
         await expect(follow).to_contain_text("Stopped.")
         await until(lambda: Desk.streams == 0)
         await expect(count.locator("pre")).to_have_text("1")
+
+
+async def test_references_are_named_and_fit_a_phone(tmp_path):
+    async with opened(**PHONE) as form_of:
+        method = await form_of("hand_over")
+
+        await expect(method.get_by_role("table")).to_contain_text('reference to a grain: ["desk", string]')
+        await expect(method.get_by_role("table")).to_contain_text("[integer, string]")
+        name = method.locator("code", has_text="successor_at_reception")
+        assert await name.evaluate("(code) => code.getClientRects().length") == 1, "the name is broken across lines"
+        await expect(method.page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
+        await method.page.screenshot(path=tmp_path / "gateway.png")
+
+
+async def test_filter_says_that_nothing_matches():
+    async with opened() as form_of:
+        page = (await form_of("count")).page
+
+        await page.get_by_role("searchbox").fill("nothing")
+        await expect(page.get_by_text("No method matches.")).to_be_visible()
+        await page.get_by_role("searchbox").fill("COUNT")
+        await expect(page.get_by_text("No method matches.")).to_be_hidden()

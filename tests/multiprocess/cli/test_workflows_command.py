@@ -72,6 +72,10 @@ async def test_blocked_run_is_found_and_removed(cluster, cli):
     assert run.id in listed and "KeyError" in listed
     assert "Retrying" in await cli("workflows", run.id, "--retry")
     assert "Cancel or terminate it" in await cli("workflows", run.id, "--delete", code=2)
+    delay = "The cancellation waits while the run is blocked. --terminate ends the run"
+    assert delay in await cli("workflows", run.id, "--cancel")
+    assert delay in await cli("workflows", run.id, code=1)
+    assert delay in await cli("workflows", "order.fulfil", "--cancel", "--yes")
     await cli("workflows", run.id, "--terminate")
     assert "already ended" in await cli("workflows", run.id, "--cancel", code=1)
     await cli("workflows", run.id, "--delete")

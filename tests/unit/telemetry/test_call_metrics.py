@@ -8,12 +8,13 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from prometheus_client.parser import text_string_to_metric_families
 
-from dbgrains import Cluster, FencedError, Grain, GrainError, Outcome
+from dbgrains import Cluster, FencedError, Grain, GrainError, Outcome, State, reentrant, transaction
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.telemetry import call_metrics
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.prometheus import page
+from tests.support.waiting import until
 
 
 class Till(Grain):
@@ -124,3 +125,34 @@ async def test_outcome_label(error, outcomes):
         await asyncio.gather(cluster.grain(Stall, "1").buy(), return_exceptions=True)
 
     assert [labels["outcome"] for labels, _ in metrics.read()] == outcomes
+
+
+@pytest.mark.parametrize("method", ["plain", "concurrent", "atomic", "across"])
+async def test_attempt_that_times_out_is_an_error(method):
+    class Mailer(Grain, transactional=False):
+        sent = State(int, default=0)
+
+        async def plain(self) -> None:
+            await asyncio.Event().wait()
+
+        @reentrant
+        async def concurrent(self) -> None:
+            await asyncio.Event().wait()
+
+        @transaction
+        async def atomic(self) -> None:
+            await asyncio.Event().wait()
+
+        @transaction(across=True)
+        async def across(self) -> None:
+            await asyncio.Event().wait()
+
+    def outcomes():
+        return [labels["outcome"] for labels, _ in metrics.read() if labels["method"] == method]
+
+    metrics = CallMetrics()
+    async with Cluster("shop", kinds=[Mailer], extensions=[metrics]) as cluster:
+        await cluster.outbox.options(timeout=0.2, attempts=1).call(getattr(cluster.grain(Mailer, "1"), method))
+        await until(outcomes)
+
+    assert outcomes() == ["error"]

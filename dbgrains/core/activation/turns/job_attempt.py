@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Final
+from typing import Final, Protocol
 
 from dbgrains.actor.process import Headers
 from dbgrains.errors import GrainError
@@ -16,14 +16,21 @@ def is_suspension(error: BaseException) -> bool:
     return isinstance(error, GrainError) and error.code == SUSPENDED
 
 
-def run_attempt[T](headers: Headers | None, method: Awaitable[T]) -> Awaitable[T]:
+class JobTurn(Protocol):
+    """The part of `Turn` that an attempt uses."""
+
+    headers: Headers | None
+    job_timeout: asyncio.Timeout | None
+
+
+def run_attempt[T](turn: JobTurn, method: Awaitable[T]) -> Awaitable[T]:
     """The job's `method`, limited to the job's timeout."""
-    timeout = (headers or {}).get(TIMEOUT_HEADER)
-    return _within(float(timeout), method) if timeout else method
+    timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
+    return _within(turn, float(timeout), method) if timeout else method
 
 
-async def _within[T](timeout_s: float, method: Awaitable[T]) -> T:
-    limit = asyncio.timeout(timeout_s)
+async def _within[T](turn: JobTurn, timeout_s: float, method: Awaitable[T]) -> T:
+    limit = turn.job_timeout = asyncio.timeout(timeout_s)
     try:
         async with limit:
             return await method
