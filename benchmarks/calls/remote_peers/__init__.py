@@ -30,7 +30,7 @@ FIRST_CALLERS: Final = 64
 ONE: Final = "1 caller"
 MANY: Final = f"{CALLERS} callers"
 FIRST: Final = f"{FIRST_CALLERS} callers, new actors"
-RATIO_TARGETS: Final = {ONE: 1.6, MANY: 2.5, FIRST: 0.9}
+RATIO_TARGETS: Final = {ONE: 1.4, MANY: 2.5, FIRST: 1.6}
 
 OURS: Final = {"dbgrains": "dbgrains (in memory)", "dbgrains_saving": "dbgrains (saves to Redis)"}
 """Module name to row label."""
