@@ -15,7 +15,8 @@ IN_MANUAL: Final = (
 
 SELECTION: Final = (
     *IN_MANUAL, "lookups", "pubsub", "gossip", "activation", "steady_state", "local_request", "remote_request",
-    "long_workflows", "gateway", "states", "transports", "overload", "features", "on_postgres", "checkout", "tenants",
+    "long_workflows", "gateway", "states", "transports", "overload", "features", "features_on_redis", "on_postgres",
+    "checkout", "tenants",
 )  # fmt: skip
 """The published benchmarks, most important first."""
 
