@@ -10,7 +10,7 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## measure the published results, tables and chart again, in 30 minutes on an idle machine; ARGS=workflows
+bench-page: peers-env  ## measure the published results, tables and chart again, in 30 to 50 idle minutes; ARGS=workflows
 	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"

@@ -46,7 +46,7 @@ topics and failover. On a slow machine it shortens their rounds, and says so. `m
 benchmarks, including those without published results.
 
 `make bench-page` installs the other systems, and measures everything that is published. That needs an idle machine for
-about 30 minutes. It writes `benchmarks/results.json`, and from that this page, the manual's
+30 to 50 minutes. It writes `benchmarks/results.json`, and from that this page, the manual's
 [benchmarks](../docs/reference/benchmarks.md) and the README's chart. With `ARGS=workflows` it repeats one section.
 
 The manual's page has the notation and the [environment](../docs/reference/benchmarks.md#environment). A *baseline* is
