@@ -505,7 +505,7 @@ class BatchingProducer:
                 break
             await life.sleep(delay_s)
             is_oldest = next(iter(self._publishing)) is batch
-            if is_oldest and not any(batch.is_in_flight for batch in self._publishing):
+            if is_oldest and not any(other.is_in_flight for other in self._publishing):
                 return not batch.is_overtaken
         return False
 
