@@ -35,6 +35,26 @@ def run[T](story: Coroutine[Any, Any, T], *, start_at: float = 0.0) -> T:
         return runner.run(story)
 
 
+class VirtualClock:
+    """An `ActorSystem` clock that reads the virtual time of the running loop.
+
+    `rate` and `offset_s` add drift and skew to `boottime`, to simulate separate machines.
+    """
+
+    def __init__(self, *, rate: float = 1.0, offset_s: float = 0.0) -> None:
+        self.rate = rate
+        self.offset_s = offset_s
+
+    def now(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    def boottime(self) -> float:
+        return asyncio.get_running_loop().time() * self.rate + self.offset_s
+
+    def wall(self) -> float:
+        return EPOCH_S + asyncio.get_running_loop().time()
+
+
 class RoundLoop(asyncio.BaseEventLoop):
     """Base class of virtual-time event loops. It runs only callbacks and timers, one iteration (round) at a time.
 

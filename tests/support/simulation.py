@@ -13,7 +13,7 @@ from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 
 def plain_stage(*kinds: Any) -> Stage:

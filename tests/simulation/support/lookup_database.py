@@ -12,8 +12,8 @@ from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import LeaseTerms
 from dbgrains.model.identity import key_form
 from dbgrains.model.topology import Member, Topology
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.simulation.support.lookup_members import CLUSTER, KIND, Grain, LookupCluster, SimulatedMember, identity
-from tests.support.clocks import VirtualClock
 
 EPOCH_S = 1_700_000_000.0
 LEASE = LeaseConfig()

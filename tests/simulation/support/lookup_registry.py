@@ -22,8 +22,8 @@ from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.simulation.support.lookup_members import KIND, Grain, LookupCluster, SimulatedMember, identity
-from tests.support.clocks import VirtualClock
 from tests.support.partition import directory_entries
 
 T = TypeVar("T")

@@ -30,7 +30,7 @@ from dbgrains import (
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.support.topics import subscribe_as_stored
 
 BODIES = []

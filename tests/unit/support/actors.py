@@ -8,7 +8,7 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.system import ActorSystem
 from dbgrains.testing import virtual_clock
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 
 class Diary:

@@ -6,8 +6,7 @@ import time
 import pytest
 
 from dbgrains.testing import virtual_clock
-from dbgrains.testing.virtual_clock import DeadlockError
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import DeadlockError, VirtualClock
 
 
 def test_hour_passes_instantly():

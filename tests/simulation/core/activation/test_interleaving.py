@@ -25,8 +25,7 @@ from dbgrains import (
 from dbgrains.actor.mailbox.batching import batching
 from dbgrains.errors import DbgrainsError, RequestTimeoutError, SerializationError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from dbgrains.testing.virtual_clock import run
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock, run
 from tests.support.simulation import plain_stage, run_on_member, start_with_client
 
 

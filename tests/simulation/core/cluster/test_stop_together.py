@@ -19,7 +19,7 @@ from dbgrains import (
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.support.parameters import thorough_after_first
 
 LOOKUPS = {

@@ -11,7 +11,7 @@ from dbgrains.actor.timer_wheel import EXPIRED_PER_STEP
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import OverloadedError, QueueTimeoutError
 from dbgrains.testing import virtual_clock
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 
 class BlockedQueue:

@@ -23,7 +23,7 @@ from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.conformance.cluster_provider import LEASE, RecordingServices
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.support.parameters import thorough_after_first
 
 SEEDS = int(os.environ.get("DBGRAINS_REGISTRY_SEEDS", "8"))

@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains import ActivationBudgetConfig, ActorSystem, ClusterConfig, ConfigError, NotHereError
 from dbgrains.testing import virtual_clock
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 from tests.unit.support.activator import GrainHost, GrantingLookup
 
 BUDGET = ActivationBudgetConfig(rate_per_s=100.0, burst=10, window_s=5.0)

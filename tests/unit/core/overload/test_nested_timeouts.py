@@ -12,7 +12,7 @@ from dbgrains.config import ClusterConfig
 from dbgrains.errors import OverloadedError, RequestTimeoutError
 from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 CAPACITY = 25
 USERS = 200

@@ -18,7 +18,7 @@ from dbgrains.errors import OverloadedError, StorageUnavailableError
 from dbgrains.telemetry.metrics import METRICS
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 CAPACITY = 50
 GRAINS = 100

@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains import ActorSystem, Cluster, Grain, GrainError, State, StateList, StateMap
 from dbgrains.testing import virtual_clock
-from tests.support.clocks import VirtualClock
+from dbgrains.testing.virtual_clock import VirtualClock
 
 HOLDERS = []
 
