@@ -36,6 +36,7 @@ from dbgrains.serialization.field_options import hidden_dict_keys
 from dbgrains.state.checks.call_check import CallCheck, check_deactivation
 from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of, indexes_of
 from dbgrains.state.deletion.expiry import keep_alive
+from dbgrains.state.deletion.resubscribing import resubscribe, resubscription_in
 from dbgrains.state.group_commit.transactions import GroupTransaction, can_start_group, commits_alone
 from dbgrains.state.last_saves import report_lost_saves, save_before_hook, save_before_stopping
 from dbgrains.state.memory import MemoryStateStore, SharesStates
@@ -319,8 +320,12 @@ class DeclaredStateLoader:
         return session.journal
 
     async def clean_up(self, grain: object, headers: Mapping[str, str] | None) -> None:
-        if is_key_sweep(headers) and (session := session_of(grain)) is not None:
+        if (session := session_of(grain)) is None:
+            return
+        if is_key_sweep(headers):
             await session.sweep_keys(is_active=True)
+        elif name := resubscription_in(headers):
+            await resubscribe(session, name)
 
     async def is_stored(self, identity: ClusterIdentity, system: ActorSystem) -> bool:
         stored = await StateReader(identity, system, declared_state_store(system.cluster)).stored()

@@ -233,6 +233,10 @@ class SubscriptionClient:
 
         await self._shielded(change_in_order(), topic, "subscriptions not renewed", stop_waiting)
 
+    async def has(self, topic: str, who: ClusterIdentity, guarantee: Guarantee) -> bool:
+        """True if this subscription is stored."""
+        return not await self._find_missing(topic, [TopicSubscription(who, guarantee)])
+
     async def _stored_guarantee(self, topic: str, who: PID | ClusterIdentity, ticket: Ticket) -> Guarantee | None:
         """None if the subscriber is not subscribed, or the store does not respond soon."""
         now = self._runtime.system.now

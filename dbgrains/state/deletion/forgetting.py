@@ -35,6 +35,7 @@ from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.declaration import declarations_of
 from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs
+from dbgrains.state.deletion.resubscribing import resubscribe, resubscription_in, schedule_resubscription
 from dbgrains.state.loader import new_session
 from dbgrains.state.receipts.job_journal import PAGE_MAX
 from dbgrains.state.receipts.key_after_call import key_of_deleting_call
@@ -66,12 +67,15 @@ async def forget_inactive(
     """Delete an inactive grain, or its expired data, without decoding its state or running its code.
 
     `cls` is the grain's class, if that declares state. An operator's request deletes the whole grain. With `if_unused`
-    the request comes from one of two internal reminders instead, and `headers` identify which.
+    the request comes from one of three internal reminders instead, and `headers` identify which.
     """
     if not if_unused:  # an operator's request
         await _Deletion(context, cls).run(await _open_session(context, cls), keeps_keys=False)
     elif is_key_sweep(headers):  # the reminder that expires idempotency keys
         await _delete_expired_idempotency_keys(context, cls)
+    elif name := resubscription_in(headers):  # the reminder that a handler's failed deletion has left
+        if (session := await _open_session(context, cls)) is not None:
+            await resubscribe(session, name)
     else:  # the reminder of `forget_after`
         await _delete_if_expired(context, cls, headers)
 
@@ -139,6 +143,8 @@ class _Deletion:
         """`cls` declares the grain's state, if it has any. `grain` is None if the grain is not active."""
         self._context, self._cls, self._grain = context, cls, grain
         self._grain_key = key_form(context.kind, context.identity)
+        self._message = None if grain is None else TopicMessage.of(context)
+        """The topic message whose handler deletes the grain."""
         self._reminder_store: ReminderStore | None = None
         with suppress(ConfigError):  # the cluster has no reminders
             self._reminder_store = REMINDERS.for_system(context.system).store
@@ -294,6 +300,8 @@ class _Deletion:
         context = self._context
         await require_lease(context)  # it may have expired since `run`, and no store fences these deletions
         # A subscription inside a transaction takes effect even without a commit, so `topics` may not list it.
+        if (message := self._message) and message.topic in session.topics and self._has_reminders_with_state(session):
+            await schedule_resubscription(context, message)
         for topic in {*session.topics, *session.topics_of_blocks}:
             pubsub = PUBSUB.for_system(context.system)
             await pubsub.unsubscribe(context.cluster, topic, context.cluster_identity, timeout=None)
@@ -340,17 +348,18 @@ class _Deletion:
     def _warn_if_not_exactly_once(self, session: StateSession, transaction: Transaction, *, keeps_keys: bool) -> None:
         """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.
 
-        For example, a topic handler sends a refund job and calls `forget()`. If the grain has subscribed itself, that
-        subscription ends before the commit, so a crash in between loses the message. And if the store cannot keep the
-        receipt, a redelivery sends a second refund. So does a job from another grain.
+        For example, a topic handler sends a refund job and calls `forget()`. If the store cannot keep the receipt, a
+        redelivery sends a second refund. So does a job from another grain. And if reminders are in another database,
+        a crash before the commit loses the message: see `resubscribing`.
         """
         context = self._context
         running_job = calling_outbox(context)
         is_job_of_other_grain = running_job is not None and running_job.grain != self._grain_key
-        message = TopicMessage.of(context) if handles_message(transaction) else None
+        message = self._message if handles_message(transaction) else None
         has_receipt = keeps_keys and (message is not None or transaction._has_acknowledged)
         may_run_again = (is_job_of_other_grain or message is not None) and not has_receipt
-        may_be_lost = message is not None and message.topic in session.topics
+        is_unsubscribed = message is not None and message.topic in session.topics
+        may_be_lost = is_unsubscribed and not self._has_reminders_with_state(session)
         # `reminders` has the transaction's changes to jobs too, because both are kept in the reminder store.
         if (may_run_again or may_be_lost) and any(stores_job(change) for change in transaction.reminders.values()):
             context.system.summary.warning(

@@ -124,7 +124,7 @@ async def test_grain_that_a_call_has_deleted_can_replay_its_topic(cluster):
 
 
 @pytest.mark.parametrize("subscribes_itself", [False, True])
-async def test_warns_only_if_a_crash_could_lose_the_message(cluster, subscribes_itself):
+async def test_deleting_handler_with_a_job_gets_no_warning(cluster, subscribes_itself):
     ada = cluster.grain(Account, "ada")
     await (ada.follow() if subscribes_itself else cluster.subscribe("orders", ada))
 
@@ -132,4 +132,4 @@ async def test_warns_only_if_a_crash_could_lose_the_message(cluster, subscribes_
         await cluster.publisher().publish("orders", "close")
         await until(cluster.grain(Bank, "main").paid)
 
-    assert any("lost or duplicated" in line["event"] for line in logs) == subscribes_itself
+    assert not any("lost or duplicated" in line["event"] for line in logs)
