@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -50,12 +50,17 @@ from dbgrains.workflows.run_by_id import run_with_id
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.workflows.runs.host import WorkflowHost
 
+REFUSAL_KEEP_S: Final = 60.0
+"""Time for which an unchanged run is not replayed again. A deployment can change the result."""
+
 log = get_logger(__name__)
 
 
 class RunService:
     def __init__(self, cluster: CoreCluster, hosts: Mapping[str, WorkflowHost]) -> None:
         self._cluster, self._hosts = cluster, hosts
+        self._refusals: dict[RunRow, tuple[float, str]] = {}
+        """For each recently shown failed run, when it was checked, and the result."""
 
     def install(self) -> None:
         host_service(self._cluster).add(self)
@@ -134,8 +139,17 @@ class RunService:
         refusal = ""
         if request.checks_retry and timeline.run.state == "failed":
             with suppress(DbgrainsError):  # a member of 0.11.0 lacks the method
-                refusal = await run_with_id(cluster, name.id, Any)._grain.retry_refusal()
-        return replace(timeline, retry_refusal=redacted(refusal), takes_commands=cluster.config.operator_drain)
+                refusal = await self._retry_refusal(timeline.run)
+        return replace(timeline, retry_refusal=refusal, takes_commands=cluster.config.operator_drain)
+
+    async def _retry_refusal(self, run: RunRow) -> str:
+        """The check replays the application's code, and an open page asks every few seconds."""
+        now = self._cluster.system.now()
+        self._refusals = {row: kept for row, kept in self._refusals.items() if now - kept[0] < REFUSAL_KEEP_S}
+        if run not in self._refusals:
+            refusal = await run_with_id(self._cluster, run.id, Any)._grain.retry_refusal()
+            self._refusals[run] = now, redacted(refusal)
+        return self._refusals[run][1]
 
     @serves(Action.OPERATE, kind_of)
     async def _change(self, request: ChangeRun) -> RunChanged:
