@@ -38,7 +38,7 @@ class Cancellation:
                     await asyncio.shield(self.sent)
                     await self._wait_for_confirmation()
                 self.is_confirmed = True
-            except Exception:  # noqa: BLE001  before 0.32, asyncpg also raises the error of the cancel request here
+            except TimeoutError:
                 self._is_overdue = True
         return self._is_overdue
 
@@ -81,7 +81,7 @@ def connection_class(timeout_s: float) -> type[Connection]:
                     await super().close()
 
         async def execute(self, query: str, *arguments: object, timeout: float | None = None) -> str:
-            """Time out rollbacks: before 0.32, asyncpg waits forever for a timed-out statement to be cancelled."""
+            """Fail a rollback early on a silent server. One that times out terminates its connection."""
             if not query.startswith("ROLLBACK"):
                 return await super().execute(query, *arguments, timeout=timeout)
             # After the rollback of a savepoint, the application may continue, so that one gets the whole timeout.
