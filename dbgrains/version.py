@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-__version__: Final = "0.12.0.dev0"
+__version__: Final = "0.12.0"
 """The installed version of dbgrains."""
 
 
