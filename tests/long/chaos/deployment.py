@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 import tempfile
 import uuid
 from collections import Counter
@@ -162,8 +163,10 @@ class Deployment:
     async def _started(self, node: str) -> MemberProcess:
         """Retry a few times, as a supervisor would: Redis may not respond in time on a busy machine."""
         for _ in range(STARTS - 1):
-            with contextlib.suppress(ProcessFailedError):
+            try:
                 return await self._start_once(node)
+            except ProcessFailedError as error:
+                sys.stderr.write(f"{error}\n")  # a later attempt may fail only as a result of this one
         return await self._start_once(node)
 
     async def _start_once(self, node: str) -> MemberProcess:
