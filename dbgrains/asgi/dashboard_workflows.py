@@ -56,7 +56,7 @@ class WorkflowViews:
             # `ClusterConfig.operator_states` is off.
             return await self.run(run_id, with_values=False, checks_retry=checks_retry)
         owner = {"workflow": name.kind, "kind": name.owner_kind, "identity": name.owner_identity}
-        delay = cancellation_delay(timeline.run.state, "Terminate") if timeline.is_cancelling else ""
+        delay = cancellation_delay(timeline.run.state, "Terminate", timeline.rows) if timeline.is_cancelling else ""
         return {**msgspec.structs.asdict(timeline), **owner, "has_values": with_values, "cancellation_delay": delay}
 
     async def change(self, action: RunAction, asked_by: str) -> dict[str, object]:

@@ -18,7 +18,9 @@ class Order(Grain):
     async def reserve(self) -> None: ...
 
     @workflow
-    async def pack(self) -> None: ...
+    async def pack(self) -> None:
+        if self.context.identity == "unpackable":
+            raise KeyError("box")
 
     @workflow
     async def fulfil(self, note: str) -> str:

@@ -82,7 +82,8 @@ def export(
         selected = f"{kind!r} with the prefix {prefix!r}" if prefix else repr(kind)
         say(f"No grain of kind {selected} has saved anything. Check the name of the kind.", stderr=True)
     if as_json:
-        show_json({"grains": found.grains, "changing": found.changing, "topics": found.topics})
+        incomplete = {"changing": found.changing, "without_keys": found.without_keys}
+        show_json({"grains": found.grains, **incomplete, "topics": found.topics})
     else:
         say(f"{counted(found.grains, 'grain')} of {address.cluster} {'is' if found.grains == 1 else 'are'} in {out}.")
         if found.topics:

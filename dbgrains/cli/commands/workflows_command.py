@@ -263,11 +263,12 @@ async def _list(runs: RunInspector, *, selection: Selection, limit: int) -> _Rep
 async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Report:
     timeline = await runs.timeline(run_id, with_values=with_values)
     run = timeline.run
+    delay = cancellation_delay(run.state, "--terminate", timeline.rows)
     facts = {
         "Run": run.id,
         "State": f"{run.state} ({run.cause})" if run.cause else run.state,
         "Problem": run.problem,
-        "Cancel": (cancellation_delay(run.state, "--terminate") or "Requested.") if timeline.is_cancelling else "",
+        "Cancel": (delay or "Requested.") if timeline.is_cancelling else "",
         "Parent": timeline.parent,
         "Started": _time(run.started_at),
         _DUE.get(run.state, "Kept until"): _time(timeline.due_at),

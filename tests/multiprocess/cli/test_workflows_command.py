@@ -13,6 +13,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, GrainError, workflow
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support import commands
 from tests.support.orders_workflow import Order, run_in
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(240)]
 
@@ -61,6 +62,19 @@ async def test_recent_failures_are_one_command(cluster, cli):
     assert [row["id"] for row in rows] == [second.id, first.id]
     assert "3 runs of all workflows" in await cli("workflows", "--state", "failed", "--since", "1 hour")
     assert "2 of 2" in await cli("workflows", "order.fulfil", "--since", since, "--delete", "--yes")
+
+
+async def test_cancelled_parent_names_its_blocked_child(cluster, cli):
+    parent = await run_in(cluster, "waiting", "unpackable")
+    blocked = cluster.runs(Order.pack, state="blocked")
+    await until(blocked.count, 60)
+    (child,) = [run async for run in blocked]
+
+    await cli("workflows", parent.id, "--cancel")
+
+    assert f"waiting for the child {child.id}. If that is blocked" in await cli("workflows", parent.id)
+    await cli("workflows", child.id, "--terminate")
+    await until(cluster.runs(Order.fulfil, state="cancelled").count, 60)
 
 
 async def test_blocked_run_is_found_and_removed(cluster, cli):
