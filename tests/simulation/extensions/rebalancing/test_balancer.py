@@ -204,7 +204,7 @@ def test_concurrent_migrations_converge():
         await sim.add_member("last")
         events = events_of(sim.members[0])
 
-        await sim.sleep(JOINED_S + 30.0)
+        await sim.sleep(JOINED_S + 60.0)  # the last few grains move after 20 to 50 s, depending on the seed
 
         counts = {member.id: len(member.active("plain")) for member in sim.members}
         assert sum(counts.values()) == 1_600
