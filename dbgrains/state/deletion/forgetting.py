@@ -299,9 +299,9 @@ class _Deletion:
         """
         context = self._context
         await require_lease(context)  # it may have expired since `run`, and no store fences these deletions
-        # A subscription inside a transaction takes effect even without a commit, so `topics` may not list it.
         if (message := self._message) and message.topic in session.topics and self._has_reminders_with_state(session):
             await schedule_resubscription(context, message)
+        # A subscription inside a transaction takes effect even without a commit, so `topics` may not list it.
         for topic in {*session.topics, *session.topics_of_blocks}:
             pubsub = PUBSUB.for_system(context.system)
             await pubsub.unsubscribe(context.cluster, topic, context.cluster_identity, timeout=None)
