@@ -17,6 +17,7 @@ from dbgrains import (
     Grain,
     State,
     StateConflictError,
+    StateError,
     StateList,
     StateMap,
     StorageUnavailableError,
@@ -212,6 +213,10 @@ class Program:
         except StorageUnavailableError, TimeoutError:
             outcome = "unknown"
         except ValueError, StateConflictError:  # the latter: this call has read a state that was outdated
+            outcome = "refused"
+        except StateError as error:  # a save without a reply has been applied since this call read the value
+            if "Cannot replace" not in str(error) or all(event.outcome != "unknown" for event in self.events):
+                raise
             outcome = "refused"
         self.events.append(Event(change, outcome, is_transaction))
 

@@ -90,7 +90,7 @@ async def test_inactive_topic_can_be_read_and_left(server):
 
 async def test_shorter_retention_frees_memory(server):
     def used_bytes():
-        return server.reply_to("MEMORY", "USAGE", "{dg:shop:T:news}:M", "SAMPLES", "0")
+        return server.reply_to("MEMORY", "USAGE", "{dg:shop:T:news}:M", "SAMPLES", "0") or 0  # None once it is deleted
 
     async with member(server) as cluster:
         for _ in range(100):

@@ -402,6 +402,7 @@ async def test_absent_subscriber_keeps_position_after_crash(
             return 0.0
 
         monkeypatch.setattr(runtime, "post", refuse)
+        monkeypatch.setattr(runtime, "responded", lambda *_: None)  # only `post` counts the bytes in flight
         await publisher.publish("kept", Number(1))
         await until(lambda: attempts and not cursor.sent_until)
         monkeypatch.undo()
