@@ -10,7 +10,7 @@ Unsubscribing after the write would need no rewinding, but after a crash the top
 from typing import Final
 lazy from collections.abc import Mapping
 
-from dbgrains.jobs.queue.calls import FORGET
+from dbgrains.jobs.queue.calls import FORGET, parse_reminder_header
 from dbgrains.jobs.queue.rules import Plan
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.reminders.schedule import SECOND_US
@@ -47,7 +47,9 @@ async def schedule_resubscription(context: ActivationView, message: TopicMessage
 
 def resubscription_in(headers: Mapping[str, str] | None) -> str | None:
     """The name of the reminder that has sent `headers`, if it is one of this module."""
-    name = (headers or {}).get(REMINDER_HEADER, "").partition(" ")[2]
+    if not headers or REMINDER_HEADER not in headers:
+        return None
+    name, _ = parse_reminder_header(headers[REMINDER_HEADER])
     return name if name.startswith(PREFIX) else None
 
 
@@ -55,7 +57,7 @@ async def resubscribe(session: StateSession, name: str) -> None:
     """Carry out the reminder `name`, and cancel it. A grain that has unsubscribed itself since stays unsubscribed."""
     context = session.context
     store, grain = REMINDERS.for_system(context.system).store, key_form(context.kind, context.identity)
-    if all(entry.name != name for entry in await store.of_grain(grain)):
+    if await store.get(grain, name) is None:
         return  # a slow deletion has succeeded since this call was sent
     if topic := next((topic for topic in session.topics if name.startswith(_prefix_of(topic))), None):
         topics, who, start = PUBSUB.for_system(context.system), context.cluster_identity, name.rpartition(".")[2]

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -56,11 +56,17 @@ REFUSAL_KEEP_S: Final = 60.0
 log = get_logger(__name__)
 
 
+class _Refusal(NamedTuple):
+    text: str
+    """Empty if the run can be retried."""
+    expires_at: float
+
+
 class RunService:
     def __init__(self, cluster: CoreCluster, hosts: Mapping[str, WorkflowHost]) -> None:
         self._cluster, self._hosts = cluster, hosts
-        self._refusals: dict[RunRow, tuple[float, str]] = {}
-        """For each recently shown failed run, when it was checked, and the result."""
+        self._refusals: dict[RunRow, _Refusal] = {}
+        """The result of the check for each failed run that was shown recently."""
 
     def install(self) -> None:
         host_service(self._cluster).add(self)
@@ -145,11 +151,11 @@ class RunService:
     async def _retry_refusal(self, run: RunRow) -> str:
         """The check replays the application's code, and an open page asks every few seconds."""
         now = self._cluster.system.now()
-        self._refusals = {row: kept for row, kept in self._refusals.items() if now - kept[0] < REFUSAL_KEEP_S}
+        self._refusals = {row: kept for row, kept in self._refusals.items() if now < kept.expires_at}
         if run not in self._refusals:
             refusal = await run_with_id(self._cluster, run.id, Any)._grain.retry_refusal()
-            self._refusals[run] = now, redacted(refusal)
-        return self._refusals[run][1]
+            self._refusals[run] = _Refusal(redacted(refusal), expires_at=now + REFUSAL_KEEP_S)
+        return self._refusals[run].text
 
     @serves(Action.OPERATE, kind_of)
     async def _change(self, request: ChangeRun) -> RunChanged:
