@@ -22,10 +22,12 @@ def test_modules_are_documented():
 
 def test_reference_entries_are_documented():
     exported = {(getattr(dbgrains, name).__module__, name) for name in dbgrains.__all__ if name != "__version__"}
+    modules = {module for module, _ in exported}
 
     bare = [
         f"{source.name}:{node.lineno} {node.name}"
         for source in sources(PACKAGE)
+        if source.module in modules
         for node in source.public_definitions()
         if (source.module, node.name) in exported and not ast.get_docstring(node)
         if "overload" not in map(ast.unparse, node.decorator_list)  # the last definition has it

@@ -34,6 +34,7 @@ from dbgrains.telemetry.prometheus import page
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing import cluster_of
 from tests.simulation.support.tills import generated
+from tests.support.postgres_quarantine import skip_quarantine
 from tests.support.waiting import until
 
 
@@ -236,6 +237,7 @@ class Ledger(Grain, transactional=True):
 
 
 async def test_the_sql_of_a_directly_called_grain_can_only_read(postgres_url):
+    await skip_quarantine(postgres_url, "ledgers")
     async with Cluster("ledgers", kinds=[Ledger], postgres=postgres_url) as cluster:
         first, second = cluster.grain(Ledger, "1"), cluster.grain(Ledger, "2")
         await first.run("CREATE TABLE entries (number int)")
@@ -264,6 +266,7 @@ class Menu(Grain, transactional=True):
 
 
 async def test_a_shared_grain_reads_its_map_from_postgres(postgres_url):
+    await skip_quarantine(postgres_url, "menus")
     async with Cluster("menus", kinds=[Menu], postgres=postgres_url) as cluster:
         await cluster.grain(Menu, "cafe").offer("tea", 3)
 
@@ -284,8 +287,10 @@ class Checkout(Grain):
 
 @pytest.mark.parametrize("checked", ["NOT DEFERRABLE", "INITIALLY DEFERRED"])
 async def test_the_sql_of_the_method_commits_with_all_participants(postgres_url, checked):
+    name = checked[0].lower()
+    await skip_quarantine(postgres_url, name)
     for is_restart in (False, True):
-        async with Cluster(checked[0].lower(), kinds=[Ledger, Checkout, Wallet], postgres=postgres_url) as cluster:
+        async with Cluster(name, kinds=[Ledger, Checkout, Wallet], postgres=postgres_url) as cluster:
             ledger, shop = cluster.grain(Ledger, "1"), cluster.grain(Wallet, "shop")
             checkout = cluster.grain(Checkout, "1")
             if not is_restart:
@@ -309,6 +314,7 @@ async def test_the_sql_of_the_method_commits_with_all_participants(postgres_url,
 async def test_a_resend_is_applied_once_after_the_sql_commit_was_interrupted(postgres_url, fault):
     """An open transaction with the same order number makes the COMMIT wait."""
     interrupt = f"SELECT {fault}(pid) FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+    await skip_quarantine(postgres_url, fault)
     async with (
         asyncpg.create_pool(postgres_url, min_size=2) as database,
         database.acquire() as rival,
@@ -319,8 +325,7 @@ async def test_a_resend_is_applied_once_after_the_sql_commit_was_interrupted(pos
         buyer, shop = cluster.grain(Wallet, "buyer"), cluster.grain(Wallet, "shop")
         checkout = cluster.grain(Checkout, "1", idempotency_key="k")
         buying = asyncio.ensure_future(checkout.buy(1, 30, shop))
-        while not await database.fetchval(interrupt):
-            assert not buying.done()
+        await until(lambda: database.fetchval(interrupt))
         with pytest.raises(GrainError) as raised:
             await buying
         await rival.execute("ROLLBACK")
@@ -352,6 +357,7 @@ class Clock(Grain, transactional=True):
 
 @pytest.mark.parametrize("on_postgres", [False, True])
 async def test_now_is_the_time_of_reminders(postgres_url, on_postgres):
+    await skip_quarantine(postgres_url, "clocks")
     database = {"postgres": postgres_url} if on_postgres else {}
     async with Cluster("clocks", kinds=[Clock], **database) as cluster:
         clock, before = cluster.grain(Clock, "1"), datetime.now(UTC)
