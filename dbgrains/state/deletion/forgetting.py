@@ -184,7 +184,7 @@ class _Deletion:
             if keeps_keys:  # a concurrent call can still add a key
                 final_write.prepare = partial(_add_erasure, session, self._grain, final_write)
         else:
-            self._warn_if_not_exactly_once(session, transaction, keeps_keys=keeps_keys)
+            self._warn_of_duplicate_jobs(transaction, keeps_keys=keeps_keys)
             if keeps_keys:
                 final_write.add(await _kept_keys(session, self._grain))
                 self._keep_receipt(session, transaction, final_write)
@@ -299,8 +299,9 @@ class _Deletion:
         """
         context = self._context
         await require_lease(context)  # it may have expired since `run`, and no store fences these deletions
-        if (message := self._message) and message.topic in session.topics and self._has_reminders_with_state(session):
-            await schedule_resubscription(context, message)
+        if (message := self._message) and message.topic in session.topics:
+            has_reminders_with_state = self._has_reminders_with_state(session)
+            await schedule_resubscription(context, message, has_reminders_with_state=has_reminders_with_state)
         # A subscription inside a transaction takes effect even without a commit, so `topics` may not list it.
         for topic in {*session.topics, *session.topics_of_blocks}:
             pubsub = PUBSUB.for_system(context.system)
@@ -345,12 +346,11 @@ class _Deletion:
                 value.discard_pending_save()
         self._context.deactivate()
 
-    def _warn_if_not_exactly_once(self, session: StateSession, transaction: Transaction, *, keeps_keys: bool) -> None:
-        """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.
+    def _warn_of_duplicate_jobs(self, transaction: Transaction, *, keeps_keys: bool) -> None:
+        """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may run again.
 
         For example, a topic handler sends a refund job and calls `forget()`. If the store cannot keep the receipt, a
-        redelivery sends a second refund. So does a job from another grain. And if reminders are in another database,
-        a crash before the commit loses the message: see `resubscribing`.
+        redelivery sends a second refund. So does a job from another grain.
         """
         context = self._context
         running_job = calling_outbox(context)
@@ -358,13 +358,10 @@ class _Deletion:
         message = self._message if handles_message(transaction) else None
         has_receipt = keeps_keys and (message is not None or transaction._has_acknowledged)
         may_run_again = (is_job_of_other_grain or message is not None) and not has_receipt
-        is_unsubscribed = message is not None and message.topic in session.topics
-        may_be_lost = is_unsubscribed and not self._has_reminders_with_state(session)
         # `reminders` has the transaction's changes to jobs too, because both are kept in the reminder store.
-        if (may_run_again or may_be_lost) and any(stores_job(change) for change in transaction.reminders.values()):
+        if may_run_again and any(stores_job(change) for change in transaction.reminders.values()):
             context.system.summary.warning(
-                "forget in a topic handler or another grain's job: the transaction's outbox calls may be lost or "
-                "duplicated",
+                "forget in a topic handler or another grain's job: the transaction's outbox calls may be duplicated",
                 {"identity": context.identity},
                 kind=context.kind,
                 help="move these calls and `forget` into another @transaction method, and call that by "

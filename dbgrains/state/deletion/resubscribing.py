@@ -35,14 +35,25 @@ _PLAN: Final = Plan(FORGET, every_us=60 * SECOND_US, times=7 * 24 * 60).as_text(
 log = get_logger(__name__)
 
 
-async def schedule_resubscription(context: ActivationView, message: TopicMessage) -> None:
+async def schedule_resubscription(
+    context: ActivationView, message: TopicMessage, *, has_reminders_with_state: bool
+) -> None:
     """Set the reminder, if the topic would redeliver `message` after a crash."""
     topics = PUBSUB.for_system(context.system)
-    if isinstance(topics, Topics) and await topics._redelivers(message.topic, context.cluster_identity):
-        reminders, grain = REMINDERS.for_system(context.system), key_form(context.kind, context.identity)
-        name = f"{_prefix_of(message.topic)}{Position(message.epoch, message.sequence - 1)}"
-        await reminders.store.set(grain, name, _PLAN, due_us=None, delay_us=DELAY_S * SECOND_US, keep=False)
-        reminders.waker.wake_if_inactive(grain)
+    if not (isinstance(topics, Topics) and await topics._redelivers(message.topic, context.cluster_identity)):
+        return
+    if not has_reminders_with_state:  # the final write could not delete the reminder
+        context.system.summary.warning(
+            "forget in a topic handler: a crash can lose the message, because reminders are in another database",
+            {"identity": context.identity},
+            kind=context.kind,
+            help="keep both in one database, or call `forget` in a job that the handler stores by `self.outbox.call`",
+        )
+        return
+    reminders, grain = REMINDERS.for_system(context.system), key_form(context.kind, context.identity)
+    name = f"{_prefix_of(message.topic)}{Position(message.epoch, message.sequence - 1)}"
+    await reminders.store.set(grain, name, _PLAN, due_us=None, delay_us=DELAY_S * SECOND_US, keep=False)
+    reminders.waker.wake_if_inactive(grain)
 
 
 def resubscription_in(headers: Mapping[str, str] | None) -> str | None:

@@ -6,8 +6,10 @@ from typing import ClassVar
 from uuid import uuid4
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, Reminders, State, StorageUnavailableError, Topics, readonly
+from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.testing import cluster_of
 from tests.support.parameters import thorough_after_first
 from tests.support.waiting import until
@@ -137,6 +139,24 @@ async def test_at_most_once_handler_does_not_run_again(cluster, monkeypatch):
     await cluster.publisher().publish(TOPIC, "log out")
 
     assert not await has_reminder
+
+
+@pytest.mark.parametrize(
+    ("is_separate", "guarantee", "warns"),
+    [(True, "at_least_once", True), (True, "at_most_once", False), (False, "at_least_once", False)],
+)
+async def test_warning_if_a_crash_could_lose_the_message(redis_url, is_separate, guarantee, warns):
+    reminders = Reminders(MemoryReminderStore() if is_separate else None)
+    async with Cluster("bank", kinds=[Session], redis=redis_url, extensions=[Topics(keep=KEEP), reminders]) as cluster:
+        session = cluster.grain(Session, "1")
+        await session.open(guarantee)
+
+        with capture_logs() as logs:
+            await cluster.publisher().publish(TOPIC, "log out")
+            await until(lambda: Session.handled)
+            assert await session.read() == ""
+
+        assert any("can lose the message" in line["event"] for line in logs) is warns
 
 
 @pytest.mark.gate

@@ -132,4 +132,4 @@ async def test_deleting_handler_with_a_job_gets_no_warning(cluster, subscribes_i
         await cluster.publisher().publish("orders", "close")
         await until(cluster.grain(Bank, "main").paid)
 
-    assert not any("lost or duplicated" in line["event"] for line in logs)
+    assert not any("may be duplicated" in line["event"] for line in logs)
