@@ -261,14 +261,15 @@ class Customers(Sales):
                     await asyncio.sleep(self._draw.uniform(0, 2 * self._pause_s))
 
     async def _logged(self, request, number: int) -> None:
-        begun = now()
+        begun, name = now(), f"{request.__name__} {number}"
         try:
             await request(number)
         except DbgrainsError as error:
-            self.calls.append(Call(begun, now(), account_of(number), f"{type(error).__name__}:{error.outcome.value}"))
+            outcome = f"{type(error).__name__}:{error.outcome.value}"
+            self.calls.append(Call(begun, now(), account_of(number), outcome, detail=f"{name}: {error}"))
             self._audit.failed(error)
             raise
-        self.calls.append(Call(begun, now(), account_of(number), "ok"))
+        self.calls.append(Call(begun, now(), account_of(number), "ok", detail=name))
 
     async def _deposit(self, number: int) -> None:
         credit = Entry(account_of(number), number + 1)

@@ -38,6 +38,8 @@ class Call(msgspec.Struct, frozen=True):
     amount: int = 0
     to: str = ""
     balance: int = 0
+    detail: str = ""
+    """The request of a bank's customer, and the text of its error."""
 
     @property
     def ok(self) -> bool:

@@ -106,7 +106,8 @@ class Year:
             await production.answers()
         finally:
             event.ended = now()
-        failed = [call.outcome for call in production.calls() if call.ended > since and not call.ok]
+        failed_calls = [call for call in production.calls() if call.ended > since and not call.ok]
+        failed = [call.outcome for call in failed_calls]
         if self._savers.errors:
             event.checked += f" {len(self._savers.errors):,} requests of savers were retried; the plots omit savers."
         failed, self._savers.errors = failed + self._savers.errors, []
@@ -114,6 +115,8 @@ class Year:
             self._report.violations += [f"{name}: {count} × {error}" for error, count in Counter(failed).items()]
         late = "" if event.job_delay_s is None else f", jobs at most {event.job_delay_s:.2f} s late"
         say(f"  {name}: {event.ended - event.began:.0f} s, {len(failed)} failed calls{late}. {event.checked}")
+        if failed_calls and not may_fail_calls:
+            say(f"    The first failure: {failed_calls[0].detail}")
         assert all(member.exit_code is None for member in production.members.values()), production.members
 
     async def _deploy(self, code: str, *, tree: Path = ROOT) -> None:
