@@ -42,7 +42,7 @@ demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARG
 quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=tests/unit/state
 	$(BIN)/python -m pytest -q -m "not thorough" --hypothesis-profile quick $(or $(ARGS),tests/unit)
 
-test: $(VENV)/.dev  ## test every part, in three to four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
+test: $(VENV)/.dev  ## test every part, in four to seven minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
 test-gate: $(VENV)/.dev | $(REDIS_62)  ### run the thorough tests that guard every change: guarantees, upgrades and stored data
