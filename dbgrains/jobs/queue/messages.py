@@ -52,9 +52,11 @@ class Hold(msgspec.Struct, frozen=True):
 
 
 class GetHolds(msgspec.Struct, frozen=True):
-    """Sent by a member that has just joined. The response is a Holds."""
+    """Sent by a member that has just joined, and by the `pacer`. The response is a Holds."""
 
     queue: int
+    is_ping: bool = False
+    """True to respond only after a round trip to the queue's store."""
 
 
 class Holds(msgspec.Struct, frozen=True):

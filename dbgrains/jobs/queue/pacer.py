@@ -5,8 +5,8 @@ has started, in the event loop and in the connection pool. So a backlog starts o
 and lease renewals wait behind a few batches at most. Unlike with a limit on the calls in flight, a method that only
 waits delays nothing.
 
-A fast member would flood a slower one. So each other member has batches of its own, with a *ping* between two of them,
-which queues behind the work in its event loop. Only the work for that member waits for the ping.
+A fast or idle member would flood a busy one. So each other member has batches of its own, with a *ping* between two of
+them, for which that member makes its own round trip to the store. Only the work for that member waits for the ping.
 """
 
 import asyncio
@@ -159,6 +159,9 @@ class Pacer:
     def _now(self) -> float:
         return self._cluster.system.now()
 
+    def _latest_queue(self) -> int:
+        return shard_of(self._latest_grain, self._store.queues)
+
     def _spawn(self, refill: Callable[[_Batches], Awaitable[None]], batches: _Batches) -> None:
         async def after_starts() -> None:
             if self._starts:  # the round trip must queue behind their calls
@@ -178,16 +181,17 @@ class Pacer:
         sent_at = self._now()
         with suppress(DbgrainsError, TimeoutError):
             async with asyncio.timeout(ROUND_TRIP_MAX_S):
-                await self._store.used([shard_of(self._latest_grain, self._store.queues)])
+                await self._store.used([self._latest_queue()])
         batches.begin_batch(sent_at, self._now(), BATCH_MIN if 0 < self._pages < PAGES_FIRST_MAX else BATCH_MAX)
 
     async def _ping(self, member_id: str, batches: _Batches) -> None:
-        """`GetHolds` serves as the ping, because it changes nothing and needs no database."""
+        """`GetHolds` serves as the ping, because it changes nothing and members of every version serve it."""
         sent_at = self._now()
         if (host := self._cluster.member_list.topology.get(member_id)) is not None:
             with suppress(DbgrainsError):  # the calls of the next batch meet the error
                 service = PID(host.address, REMINDERS_ID, host.id)
-                await self._cluster.system.root.request_async(service, GetHolds(0), ROUND_TRIP_MAX_S)
+                ping = GetHolds(self._latest_queue(), is_ping=True)
+                await self._cluster.system.root.request_async(service, ping, ROUND_TRIP_MAX_S)
                 batches.distance_s = min(batches.distance_s, self._now() - sent_at)
         batches.begin_batch(sent_at, self._now())
 

@@ -98,6 +98,8 @@ class ReminderService(TypedService):
 
     @serves(Action.JOIN)
     async def holds(self, request: GetHolds) -> Holds:
+        if request.is_ping:
+            await self._reminders.store.used([request.queue])
         return Holds(self._reminders.handover.holds_of(request.queue))
 
     @serves(Action.JOIN)

@@ -1,10 +1,12 @@
 """A slow member gets a backlog no faster than it serves it, and slows no other member."""
 
 import asyncio
+from collections import Counter, defaultdict
 
 import pytest
 
 from dbgrains import Grain, workflow
+from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.pacer import BATCH_MIN
 from dbgrains.jobs.queue.scheduler import Scheduler
 from dbgrains.testing.simulation.timeline import running_process
@@ -81,5 +83,46 @@ def test_slow_member_is_not_flooded_and_slows_no_other(begin, monkeypatch):
         assert local == COUNT - STARTED.count(slow.process)
 
     STARTED.clear()
+    monkeypatch.setattr(Scheduler, "_take_from", record)
+    simulate(scenario, [Sender, Worker], members=2)
+
+
+@pytest.mark.gate
+def test_idle_sender_does_not_flood_a_member_that_waits_for_its_database(monkeypatch):
+    connections, waiting, peaks, senders = defaultdict(asyncio.Lock), Counter(), [], set()
+    used, take_from = MemoryReminderStore.used, Scheduler._take_from
+
+    async def used_on_one_connection(store, queues):
+        async with connections[running_process()]:
+            return await used(store, queues)
+
+    def record(scheduler, line):
+        if line.flow.receiver.kind.startswith("worker"):
+            senders.add(running_process())
+        return take_from(scheduler, line)
+
+    class Worker(Grain):
+        async def work(self) -> None:
+            if (process := running_process()) not in senders:
+                waiting[process] += 1
+                peaks.append(waiting[process])
+                async with connections[process]:
+                    await asyncio.sleep(0.01)
+                waiting[process] -= 1
+            STARTED.append(process)
+
+    async def scenario(sim, client):
+        async def run():
+            await store_jobs(client.cluster)
+
+        await client.process.run(run())
+        await sim.sleep(DUE_S)
+        await sim.until(lambda: len(STARTED) == COUNT)
+
+        assert len(peaks) > COUNT / 3
+        assert max(peaks) <= 4 * BATCH_MIN
+
+    STARTED.clear()
+    monkeypatch.setattr(MemoryReminderStore, "used", used_on_one_connection)
     monkeypatch.setattr(Scheduler, "_take_from", record)
     simulate(scenario, [Sender, Worker], members=2)
