@@ -44,7 +44,7 @@ async def schedule_resubscription(
         return
     if not has_reminders_with_state:  # the final write could not delete the reminder
         context.system.summary.warning(
-            "forget in a topic handler: a crash can lose the message, because reminders are in another database",
+            "forget in a topic handler: a crash can lose the message, because the state's database has no reminders",
             {"identity": context.identity},
             kind=context.kind,
             help="keep both in one database, or call `forget` in a job that the handler stores by `self.outbox.call`",
