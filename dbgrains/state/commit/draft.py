@@ -146,7 +146,7 @@ class Draft[T]:
         if not is_changed and memory.is_stored(encoded.payload):
             return None
         save = self._commit_save = memory.new_save(self.value)
-        save.snapshot, save.authors = snapshot, self._authors
+        save.snapshot, save.authors, save.is_commit = snapshot, self._authors, True
         save.is_conflicting = memory.history.last_requested > self._included_save_later
         changes = changes_for(save, encoded)
         changes.on_saved(self._committed)

@@ -98,7 +98,7 @@ class ValueInMemory[T, S: ValueOwner = ValueOwner](TrackedValue[T, S]):
         mutations made during the write are kept for the next save.
         """
         history = self.history
-        self._stored, history.last_applied = save.payload, save.number
+        self._stored, history.last_applied, save.is_applied = save.payload, save.number, True
         replacements_before = history.replacements
         if save.is_rolled_back or (save.is_in_place and save.is_replaced):
             # Either a commit got no reply and was rolled back in memory, but it was applied after all. Or this is
@@ -110,6 +110,8 @@ class ValueInMemory[T, S: ValueOwner = ValueOwner](TrackedValue[T, S]):
             apply_replacement(self, save, save.value)
         if history.replacements != replacements_before and save.kind is not SaveKind.MUTATION:
             history.record_replacement(save.reader)
+            if not save.is_commit:
+                history.last_undone = history.last_started
         if self.watch is not None and self.watch.snapshot == save.payload:
             self.watch.snapshot = self.deduplicated(save.payload)
 
@@ -169,13 +171,23 @@ class ValueSave[T](TrackedSave, eq=False):
     """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
     is_rolled_back: bool = False
     """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
+    is_commit: bool = False
+    """True for that of a transaction. It may include the mutations of waiting saves, and rejects the others itself."""
+    is_applied: bool = False
+    """Its number does not show this: a write of `save_later` or a commit can get a later one, and be applied first."""
     stays_pending: bool = False
     """True if another write only includes this value, whose `save_later` still covers later changes."""
 
     @property
     def is_overtaken(self) -> bool:
-        """True if a save that started later, and so includes this mutation, was applied while this one waited."""
-        return self.kind is SaveKind.MUTATION and self.number < self.of.history.last_applied
+        """True if a save that started later, and so includes this mutation, was applied while this one waited.
+
+        After a `save(value)` has replaced the mutated object, later saves lack the mutation. This one is then stale,
+        unless its call has not read the value.
+        """
+        history = self.of.history
+        is_passed = self.kind is SaveKind.MUTATION and self.number < history.last_applied
+        return is_passed and (self.reader is None or self.number > history.last_undone)
 
     @property
     def is_stale(self) -> bool:
@@ -200,8 +212,8 @@ class ValueSave[T](TrackedSave, eq=False):
     @property
     def will_replace(self) -> bool:
         """True if the value gets another object once this save is applied."""
-        is_applied = self.number <= self.of.history.last_applied
-        return not is_applied and (self.is_rolled_back or self.kind is SaveKind.REPLACEMENT or self.is_replaced)
+        is_over = self.is_applied or self.is_overtaken
+        return not is_over and (self.is_rolled_back or self.kind is SaveKind.REPLACEMENT or self.is_replaced)
 
     def failed(self) -> None:
         """Record that the write was rejected or got no reply."""

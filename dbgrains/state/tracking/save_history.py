@@ -18,6 +18,8 @@ class SaveHistory(msgspec.Struct, gc=False):
     """The latest failed save whose mutations may still be in memory; otherwise 0."""
     last_in_memory: int = 0
     """The latest save that has started, or the unfinished one that a rollback has preserved since."""
+    last_undone: int = 0
+    """The latest save that had started when a `save(value)` or `clear()` was applied, which lacks its mutation."""
     restored_from: int = 0
     """The save to which the value was last rolled back. 0 after a transaction."""
     replacements: int = 0

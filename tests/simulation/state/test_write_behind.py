@@ -354,6 +354,71 @@ def test_running_call_fails_if_a_commit_would_overwrite_its_change():
     assert with_diary(scenario, Busy) == []
 
 
+class Counter(Grain, transactional=False):
+    count = State(int, default=0)
+    visits = State(int, default=0)
+
+    @reentrant
+    async def visit(self, at: float) -> None:
+        await asyncio.sleep(at)
+        await self.visits.save(1)
+
+    @reentrant
+    async def replace(self, at: float) -> None:
+        await asyncio.sleep(at)
+        await self.count.save(self.count.value + 1)
+
+    @reentrant
+    async def assign(self, at: float, within: float | None = None) -> None:
+        await asyncio.sleep(at)
+        self.count.value += 1
+        if within is None:
+            await self.count.save()
+        else:
+            self.count.save_later(within=within)
+
+    async def read(self) -> int:
+        return self.count.value
+
+    async def close(self) -> None:
+        self.context.deactivate()
+
+
+def errors_and_count(calls_of):
+    """Make concurrent calls, whose writes take half a second each."""
+    found = []
+
+    async def scenario(counter, writes):
+        await counter.read()
+        writes.delay = 0.25  # for the request, and again for the reply
+        errors = await asyncio.gather(*calls_of(counter), return_exceptions=True)
+        found.extend([errors, await stored(counter)])
+
+    assert with_diary(scenario, Counter) == []
+    return found
+
+
+def test_save_later_fails_during_a_replacement_that_has_waited_for_a_pending_write():
+    def calls_of(counter):
+        return counter.visit(0), counter.assign(0.1, within=0), counter.replace(0.4), counter.assign(1.2, within=0)
+
+    (*others, error), count = errors_and_count(calls_of)
+
+    assert "a concurrent write is replacing it" in str(error)
+    assert (others, count) == ([None] * 3, 2)
+
+
+def test_save_of_a_replaced_value_fails_although_a_pending_write_has_passed_it():
+    def calls_of(counter):
+        queued = counter.replace(0.1), counter.visit(0.15), counter.assign(0, within=0.3)
+        return *queued, counter.assign(0.8, within=0), counter.assign(0.55)
+
+    (*others, error), count = errors_and_count(calls_of)
+
+    assert "other code has changed it" in str(error)
+    assert (others, count) == ([None] * 4, 3)
+
+
 class Following(Diary):
     async def replace_beside_task(self, how: str) -> None:
         """Replace the lines, while a task adds one 50 ms later."""
