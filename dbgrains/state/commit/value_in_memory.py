@@ -172,9 +172,9 @@ class ValueSave[T](TrackedSave, eq=False):
     is_rolled_back: bool = False
     """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
     is_commit: bool = False
-    """True for that of a transaction. It may include the mutations of waiting saves, and rejects the others itself."""
+    """True for a transaction's save, which may include the mutations of waiting saves. `Draft` rejects the others."""
     is_applied: bool = False
-    """Its number does not show this: a write of `save_later` or a commit can get a later one, and be applied first."""
+    """True once stored. `number` does not show that: a write of `save_later` can get a later one, and go first."""
     stays_pending: bool = False
     """True if another write only includes this value, whose `save_later` still covers later changes."""
 
